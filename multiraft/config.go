@@ -71,6 +71,10 @@ type Config struct {
 	// and both sides still have their data. It is optional, runs on the range's worker, and must
 	// not block or call the host.
 	OnDivergence func(c *metapb.Contest)
+	// LoadDormant is called for a message that needs a replica which has no group. It returns true
+	// if that replica is dormant or is being loaded, and then adds its group. appended is the
+	// message's term if a leader sent it. It is optional and runs on the range's worker.
+	LoadDormant func(r ids.RangeID, appended ids.Term) bool
 	// Nodes returns all known nodes in order, optionally including this one. A replica that may
 	// have been removed queries them. It is optional and is called from any goroutine.
 	Nodes func() []ids.NodeID
@@ -126,6 +130,9 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.OnDivergence == nil {
 		c.OnDivergence = func(*metapb.Contest) {}
+	}
+	if c.LoadDormant == nil {
+		c.LoadDormant = func(ids.RangeID, ids.Term) bool { return false }
 	}
 	if c.Nodes == nil {
 		c.Nodes = func() []ids.NodeID { return nil }

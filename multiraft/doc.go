@@ -73,6 +73,7 @@
 //	events.go           node events, delivered to a few groups per pass
 //	removal.go          queries about removal and about a leader's departure
 //	held.go             messages for groups that do not exist here yet
+//	sleep.go            unloading an idle group, and loading it for a message
 //	halt.go             how a halted replica announces itself
 //	park.go             applies that wait for another group on the node
 //	divergence.go       detection of lost committed entries

@@ -40,7 +40,10 @@ func (h *Host) Withdrawn(n ids.NodeID, _ nodelease.Reason) { h.notifyGroups(even
 
 // Supported reports that a node's support has resumed or has a new epoch. Local leaders request a
 // new ack from their followers there. It is safe for concurrent use.
-func (h *Host) Supported(n ids.NodeID, _ nodelease.Epoch) { h.notifyGroups(eventSupported, n) }
+func (h *Host) Supported(n ids.NodeID, _ nodelease.Epoch) {
+	h.notePresent(n)
+	h.notifyGroups(eventSupported, n)
+}
 
 // Unsupported reports that a node's support has ended, rather than briefly lapsed. It is safe for
 // concurrent use.

@@ -29,6 +29,9 @@ type Host struct {
 	startFetch    func(job func())
 	ticksNeeded   signal.Signal // signaled when a worker needs ticks again
 
+	absentMu    sync.Mutex
+	absentSince map[ids.NodeID]leaseTime // see awaits
+
 	groupsMu sync.Mutex
 	// used only to reject duplicates in AddGroup, and by RemoveGroup
 	groups map[ids.RangeID]*Group
@@ -42,7 +45,7 @@ func NewHost(cfg Config) (*Host, error) {
 		return nil, err
 	}
 	h := &Host{cfg: cfg, groups: make(map[ids.RangeID]*Group)}
-	h.ticksNeeded = signal.New()
+	h.ticksNeeded, h.absentSince = signal.New(), make(map[ids.NodeID]leaseTime)
 	h.jobs.notify = make(signal.Signal, installGoroutines)
 	h.fetches.notify = make(signal.Signal, fetchGoroutines)
 	h.startFetch = h.cfg.Background

@@ -224,6 +224,7 @@ func (g *Group) announceDeparture(term ids.Term) {
 		}
 		g.worker.emit(p.node, Message{
 			Range: g.cfg.Range, Left: Departure{Replica: g.cfg.Replica, Term: term},
+			Sleep: g.notice,
 		})
 	}
 }

@@ -129,4 +129,11 @@ type GroupConfig struct {
 	// Span returns the replica's user span, which is cleared when a snapshot replaces the replica.
 	// It is optional, may return an empty span, and runs on the worker.
 	Span func() (start, end []byte)
+	// Dormant means that the replica has a mark on disk, which the group deletes; see sleep.go.
+	Dormant bool
+	// OnSleep is called on a follower that has exactly the log of a leader that has gone to sleep.
+	// It may call Unload, and reports whether it did. OnSleepRequest is called when a follower asks
+	// for that. Both run on the worker, and are optional if neither is set.
+	OnSleep        func(leader ids.ReplicaID, notice Sleep) bool
+	OnSleepRequest func(idle uint32)
 }

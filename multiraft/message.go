@@ -32,6 +32,8 @@ type Message struct {
 	// Ask, if set, asks whether the receiver is still leader in term Ask. The query is sent as a
 	// MsgHeartbeatResp with an obsolete term, which Raft ignores (R7, removal.go).
 	Ask ids.Term
+	// Sleep, if set, extends a departure notice or is a request; Raft is nil. See sleep.go.
+	Sleep *Sleep
 }
 
 // Departure announces that a replica is no longer leader in Term or any earlier term. Without a

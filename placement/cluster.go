@@ -81,6 +81,12 @@ type cluster struct {
 	reviews       uint64 // total reviews of ranges and replica sets, a measure of work done
 	checks        uint64 // total checks of queued ranges; likewise
 
+	// Dormant ranges: those that can elect a leader, the others, and those of the others that no
+	// majority has confirmed.
+	dormant, stranded, doubtful int
+	strandedSets                btree.Map[uint64, *replicaSet]
+	presumptions                []presumption // oldest first
+
 	unbalanced bool          // leader counts or nodes changed since the schedulers last ran
 	balanceAt  time.Duration // time of the next unconditional balance check
 	// offset at which scans of a node's ranges start; advances with each pass
@@ -118,6 +124,7 @@ type health struct {
 	halted     bool
 	missing    int64 // replicas that its repair must copy
 	tolerates  uint8
+	sleep      sleepHealth
 }
 
 func newCluster(cfg Config, now time.Duration) *cluster {
@@ -173,9 +180,10 @@ func (c *cluster) applyReport(from ids.NodeID, f *metapb.RangeFact) *rangeState 
 			return nil
 		}
 		r = placed
-	} else if term < r.term {
+	} else if term < r.term || term == r.term && r.dormant { // its leader has since gone to sleep
 		return nil
 	}
+	c.endSleep(r, r.desc)
 	switch {
 	case term < r.term: // the descriptor is newer but the term is older, so keep the known leader
 	case term == r.term && r.leader != 0 && r.leader != leader:
@@ -199,6 +207,7 @@ func (c *cluster) applyDescriptor(r *rangeState, d *metapb.RangeDescriptor) *ran
 	if r != nil && bytes.Equal(r.desc.GetStart(), d.GetStart()) &&
 		bytes.Equal(r.desc.GetEnd(), d.GetEnd()) {
 		// Fast path: only the replicas changed, so nothing else can overlap.
+		c.endSleep(r, d)
 		c.weigh(r, -1)
 		c.replaceDescriptor(r, c.dir.intern(d, r))
 		c.weigh(r, +1)
@@ -217,6 +226,7 @@ func (c *cluster) applyDescriptor(r *rangeState, d *metapb.RangeDescriptor) *ran
 	if r == nil {
 		r = &rangeState{anomalies: c.noAnomalies, cooldownUntil: never, mergeAt: never}
 	} else {
+		c.endSleep(r, d)
 		c.weigh(r, -1)
 		c.hold(r, false)
 		c.dir.remove(r)
@@ -234,6 +244,7 @@ func (c *cluster) applyDescriptor(r *rangeState, d *metapb.RangeDescriptor) *ran
 // evict removes a range that a newer descriptor has superseded.
 func (c *cluster) evict(r *rangeState) {
 	s := r.set
+	c.endSleep(r, nil)
 	c.untrack(r)
 	c.dropIfEmpty(s)
 	c.setLeader(r, 0, r.term)
@@ -294,7 +305,7 @@ func (c *cluster) setLeader(r *rangeState, leader ids.NodeID, term ids.Term) {
 	if r.leader != 0 {
 		c.node(r.leader).leads.Delete(r.id())
 	}
-	if leader != 0 {
+	if leader != 0 && !r.dormant {
 		c.node(leader).leads.Insert(r.id())
 	}
 	r.leader = leader
@@ -347,6 +358,7 @@ func (c *cluster) dropUnreportedLeaders(n *node, reported map[ids.RangeID]bool) 
 
 // fireTimers reviews ranges whose cooldown has ended or whose halted replica now counts as lost.
 func (c *cluster) fireTimers() {
+	c.endPresumptions()
 	for {
 		first, ok := c.timers.Min()
 		if !ok || first.until > c.now {
@@ -359,8 +371,12 @@ func (c *cluster) fireTimers() {
 	}
 }
 
-// hasNoLeader reports whether r has no known leader on a live node.
+// hasNoLeader reports whether r has no known leader on a live node. A dormant range counts as
+// having one if it can elect one.
 func (c *cluster) hasNoLeader(r *rangeState) bool {
+	if r.dormant {
+		return !c.assessSleep(r).available
+	}
 	leader := c.nodes[r.leader]
 	return leader == nil || leader.phase < phaseLive
 }
@@ -387,7 +403,7 @@ func (c *cluster) assess(r *rangeState) health {
 		}
 		live := is >= phaseLive
 		before, after := votes(replica.GetRole())
-		behind := live && r.lagOf(replica) > 0
+		behind := live && (r.lagOf(replica) > 0 || c.lacksMark(r, replica))
 		in.add(after, live)
 		out.add(before, live)
 		in.behind += boolToInt(after && behind)
@@ -410,6 +426,9 @@ func (c *cluster) assess(r *rangeState) health {
 		changing:   r.changing(),
 		halted:     len(r.haltedNodes()) > 0,
 		tolerates:  uint8(min(in.tolerates(), out.tolerates(), maxTolerates)),
+	}
+	if r.dormant {
+		h.sleep = c.assessSleep(r)
 	}
 	few := in.voters < r.rule.Replicas
 	switch {

@@ -17,7 +17,7 @@ import (
 // empty belong in anomalies.
 type rangeState struct {
 	desc   *metapb.RangeDescriptor // immutable; shared with replies
-	leader ids.NodeID              // 0 if unknown
+	leader ids.NodeID              // 0 if unknown; see cluster_dormant.go for a dormant range
 	term   ids.Term                // Raft term of the report that set leader and the fields below
 
 	stats packedStats
@@ -40,6 +40,7 @@ type rangeState struct {
 
 	ruleEpoch uint32 // value of sweep.epoch when rule and straddles were set
 	straddles bool   // spans the boundary of a rule or a quota
+	sleep
 }
 
 // anomalies holds the parts of a leader's report that are empty for most ranges. Those ranges all
@@ -61,15 +62,18 @@ func (r *rangeState) generation() ids.Generation {
 	return ids.Generation(r.desc.GetGeneration())
 }
 
-func (r *rangeState) info() *adminpb.RangeInfo {
+func (c *cluster) info(r *rangeState) *adminpb.RangeInfo {
 	info := &adminpb.RangeInfo{Stats: r.stats.unpack()}
-	r.describe(info)
+	c.describe(r, info)
 	return info
 }
 
 // describe sets all fields of info except for the statistics, which take an allocation.
-func (r *rangeState) describe(info *adminpb.RangeInfo) {
+func (c *cluster) describe(r *rangeState, info *adminpb.RangeInfo) {
 	info.Descriptor_, info.LeaderNode, info.Term = r.desc, uint64(r.leader), uint64(r.term)
+	if info.Dormant = r.dormant; r.dormant {
+		info.LeaderNode = uint64(c.wakerOf(r))
+	}
 	info.CpuMicrosPerSecond = uint64(max(0, r.load.cpu))
 	info.WritesPerSecond, info.ReadsPerSecond = float64(r.load.writes), float64(r.load.reads)
 }

@@ -81,6 +81,7 @@ type node struct {
 	holds btree.Set[ids.RangeID] // replicas of any role
 	leads btree.Set[ids.RangeID]
 	sets  btree.Map[uint64, *replicaSet] // those in which it has a replica or leads, by ID
+	marks nodeMarks
 	// reviewPending is set while the node is queued in the sweep.
 	reviewPending bool
 
@@ -161,6 +162,7 @@ func (c *cluster) node(id ids.NodeID) *node {
 	n := &node{
 		id: id, phase: phaseLive, lastReport: c.now, liveSince: c.now, wantFull: true,
 		agreed: c.now, lookupAt: never, sentAt: never, started: never, failedAt: c.now,
+		marks: nodeMarks{owed: true},
 	}
 	c.nodes[id] = n
 	i, _ := slices.BinarySearch(c.order, id)
@@ -211,6 +213,8 @@ func (c *cluster) recordReport(n *node, r *metapb.NodeReport) {
 		n.unfit = r.GetUnfitToLead()
 		c.nodesChanged()
 	}
+	n.marks.reported = r.GetDormancy()
+	c.oweMarks(n, r.GetNode().GetLife())
 	n.window.adapts = r.GetQueuesSnapshots()
 	n.held = metapb.ScanHolds(r.GetHolds(), r.GetHeldInstant())
 	n.disk, n.diskFree, n.binaryVersion = r.GetDiskBytes(), r.GetDiskFreeBytes(), r.GetVersion()

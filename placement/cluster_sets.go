@@ -33,6 +33,10 @@ type replicaSet struct {
 	health health
 	since  time.Duration // when it began to need a change; meaningless while it needs none
 	front  repairItem    // its entry in the repair queue, while it needs a change
+
+	// The next pass that wakes its ranges; see cluster.wakes.
+	wakeAt   time.Duration
+	wakeFrom member
 }
 
 // member is a range in a replica set. since is when the range began to need a change, or never if
@@ -51,7 +55,8 @@ func (s *replicaSet) needsChange() bool { return s.health.need != needNothing }
 // setKey appends the properties of r, other than its rule, that determine its health.
 func (c *cluster) setKey(key []byte, r *rangeState) []byte {
 	key = binary.AppendUvarint(key, uint64(r.leader))
-	key = append(key, byte(boolToInt(r.straddles)), byte(boolToInt(r.changing())))
+	key = append(key, byte(boolToInt(r.straddles)), byte(boolToInt(r.changing())),
+		byte(boolToInt(r.dormant)))
 	var room [maxVoters]*metapb.Replica
 	replicas := append(room[:0], r.desc.GetReplicas()...)
 	slices.SortFunc(replicas, func(a, b *metapb.Replica) int {
@@ -61,7 +66,8 @@ func (c *cluster) setKey(key []byte, r *rangeState) []byte {
 		key = binary.AppendUvarint(key, p.GetNodeId())
 		key = binary.AppendUvarint(key, uint64(p.GetRole()))
 		limit := c.phaseLimit(r, ids.NodeID(p.GetNodeId()))
-		key = append(key, byte(limit), byte(boolToInt(r.lagOf(p) > 0)))
+		behind := r.lagOf(p) > 0 || r.dormant && r.confirmed&r.bitOf(ids.NodeID(p.GetNodeId())) == 0
+		key = append(key, byte(limit), byte(boolToInt(behind)))
 	}
 	return key
 }
@@ -77,7 +83,7 @@ func (c *cluster) setFor(r *rangeState) *replicaSet {
 	s := &replicaSet{
 		id: c.lastSet, key: string(key), rule: r.rule, leader: r.leader,
 		ranges: btree.NewBTreeGOptions(memberOrder, btree.Options{NoLocks: true}),
-		health: health{need: needNothing},
+		health: health{need: needNothing}, wakeAt: never, wakeFrom: member{since: never},
 	}
 	for _, p := range r.desc.GetReplicas() {
 		s.nodes = append(s.nodes, c.node(ids.NodeID(p.GetNodeId())))
@@ -119,6 +125,9 @@ func (c *cluster) tally(s *replicaSet, sign int) {
 	c.tolerates[s.health.tolerates] += ranges
 	c.under += ranges * boolToInt(s.health.under)
 	c.missing += int64(sign) * s.health.missing * s.bytes
+	if s.health.sleep.dormant && ranges != 0 {
+		c.tallySleep(s, ranges)
+	}
 	switch {
 	case ranges == 0 || !s.needsChange():
 	case sign < 0:
@@ -157,7 +166,7 @@ func (c *cluster) review(r *rangeState) {
 	if h.halted {
 		c.halted.Insert(r.id())
 	}
-	if r.leader == 0 {
+	if r.leader == 0 && !r.dormant {
 		c.leaderUnknown.Insert(r.id())
 	}
 	if s.needsChange() {
@@ -284,6 +293,14 @@ func (c *cluster) leaderless() (count int, lowest []ids.RangeID) {
 			add(&n.leads)
 		}
 	}
+	count += c.stranded
+	c.strandedSets.Scan(func(_ uint64, s *replicaSet) bool {
+		for i := range min(s.ranges.Len(), maxNamed) {
+			m, _ := s.ranges.GetAt(i)
+			lowest = append(lowest, m.id)
+		}
+		return len(lowest) < maxNamed*maxNamed
+	})
 	slices.Sort(lowest)
 	return count, lowest[:min(count, maxNamed)]
 }

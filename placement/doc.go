@@ -24,7 +24,8 @@
 // Repairs precede rebalancing, and the ranges most at risk come first. A range with a replica on a
 // failed node is not rebalanced, even before its repair is due. A large cluster limits the peers
 // of each node (peers.go). Health and the repair queue are kept per replica set (cluster_sets.go),
-// so the cost of a node's failure does not grow with the ranges of a set.
+// so the cost of a node's failure does not grow with the ranges of a set. Dormant ranges have no
+// leader, and their replicas report instead (cluster_dormant.go).
 //
 // Each step is sent as a command in the reply to the range leader's report, and resent until a
 // range report shows its effect. A command carries the generation it was planned for, and leaders

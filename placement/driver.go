@@ -277,10 +277,14 @@ func (d *Driver) Report(now time.Duration, r *metapb.NodeReport) *metapb.NodeRep
 	for _, f := range r.GetFacts() {
 		c.applyReport(n.id, f)
 	}
+	c.applyMarks(n, r)
 	if r.GetFull() && n.partialReport.take(r) {
 		c.dropUnreportedLeaders(n, n.partialReport.leads)
-		n.partialReport, n.wantFull = fullReport{}, false
-		if !n.full {
+		if r.GetWithMarks() || r.GetDormancy().GetDormant() == 0 {
+			c.marksListed(n)
+		}
+		n.partialReport, n.wantFull = fullReport{}, n.marks.owed
+		if !n.full && !n.marks.owed {
 			n.full = true
 			c.nodesChanged()
 		}
@@ -367,7 +371,9 @@ func (d *Driver) fillReply(n *node, r *metapb.NodeReport, reply *metapb.NodeRepo
 		// A report was lost; resynchronize with a full one.
 		n.agreed, n.wantFull = c.now, true
 	}
-	reply.WantFull = c.requestFull(n, int(r.GetLeaders()))
+	listed := r.GetLeaders() + r.GetDormancy().GetDormant()*uint32(boolToInt(n.marks.owed))
+	reply.WantFull, reply.WantMarks = c.requestFull(n, int(listed)), n.marks.owed
+	reply.Wake = c.wakes(n)
 	reply.RegistryVersion = uint64(c.registryVersion)
 	if n.nodesSent != c.registryVersion {
 		n.nodesSent, n.sends = c.registryVersion, 0

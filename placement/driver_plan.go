@@ -24,6 +24,11 @@ func (d *Driver) advanceAll() {
 // advance advances one operator, and ends it if it has finished or cannot succeed.
 func (d *Driver) advance(op *operator) {
 	before := op.at
+	for _, id := range [...]ids.RangeID{op.rng, op.other} {
+		if r := d.cluster.dir.byID[id]; r != nil {
+			d.cluster.reassign(r)
+		}
+	}
 	result, why := op.advance(d.cluster)
 	d.cluster.adaptWindows(op, before)
 	if result != running {
@@ -166,6 +171,9 @@ func (d *Driver) repair(left *budget) {
 		r := c.nextToCheck()
 		if r == nil {
 			break
+		}
+		if c.reassign(r) {
+			continue // its review has queued it again
 		}
 		if !counted {
 			c.influence()

@@ -46,7 +46,7 @@ func (d *Driver) Explain(r *adminpb.ExplainRequest) (*adminpb.ExplainReply, erro
 	e.shape()
 	e.moves(d.planning)
 	e.recentOperators()
-	return &adminpb.ExplainReply{Range: s.info(), Lines: e.lines}, nil
+	return &adminpb.ExplainReply{Range: d.cluster.info(s), Lines: e.lines}, nil
 }
 
 // explainer builds the output of Explain for one range.
@@ -181,6 +181,10 @@ func (e *explainer) leader() {
 	r := e.r
 	if e.c.hasNoLeader(r) {
 		e.addf("it has no known leader")
+		return
+	}
+	if r.dormant {
+		e.addf("it is dormant: it has been idle, and elects a leader when a request needs one")
 		return
 	}
 	n := e.c.nodes[r.leader]

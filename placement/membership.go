@@ -276,9 +276,10 @@ func (d *Driver) finishDecommissions() {
 	for _, id := range c.leaving {
 		n := c.nodes[id]
 		c.observeLeaving(n)
-		// If the directory has a gap, the node may hold unknown ranges.
+		// If the directory has a gap, or a mark that may be obsolete, the node may hold unknown
+		// ranges.
 		if n.membership != memberDecommissioning || n.holds.Len() > 0 || n.leads.Len() > 0 ||
-			d.membershipWrites > 0 || c.dir.gaps() > 0 || c.expected(id) {
+			d.membershipWrites > 0 || c.dir.gaps() > 0 || c.doubtful > 0 || c.expected(id) {
 			continue
 		}
 		d.storeMembership(id, memberDecommissioned, func(err error) {

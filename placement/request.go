@@ -73,6 +73,7 @@ func (d *Driver) operate(
 
 // idle returns an error if r cannot be changed now. Manual requests ignore cooldowns.
 func (c *cluster) idle(r *rangeState) error {
+	c.reassign(r)
 	switch op := c.opByRange[r.id()]; {
 	case op != nil:
 		refused := ErrRefused

@@ -192,7 +192,7 @@ const (
 // unresponsive reports whether a replica has halted, is far behind, or was recently reported by its
 // leader as not responding. Such reports from before the replica's node last came up are ignored.
 func (c *cluster) unresponsive(r *rangeState, p *metapb.Replica) bool {
-	if r.haltedOn(ids.NodeID(p.GetNodeId())) != nil || r.lagOf(p) > 0 {
+	if r.haltedOn(ids.NodeID(p.GetNodeId())) != nil || r.lagOf(p) > 0 || c.lacksMark(r, p) {
 		return true
 	}
 	if !slices.Contains(r.silent, p.GetReplicaId()) || c.now-r.silentAt >= unresponsiveFor {
@@ -229,7 +229,7 @@ func (c *cluster) prefersLeaders() bool {
 }
 
 func (c *cluster) leaderMisplaced(r *rangeState) bool {
-	if r.rule == nil || len(r.rule.Leaders) == 0 || r.leader == 0 {
+	if r.rule == nil || len(r.rule.Leaders) == 0 || r.leader == 0 || r.dormant {
 		return false
 	}
 	now := r.rank(c.node(r.leader))

@@ -14,7 +14,7 @@ func (d *Driver) search(start, end []byte, query *adminpb.RangeSearch) *adminpb.
 	search, searched := rangesearch.New(query), 0
 	var info adminpb.RangeInfo
 	d.cluster.dir.overlapped(start, end, func(r *rangeState) bool {
-		if r.describe(&info); query.GetLimit() > 0 {
+		if d.cluster.describe(r, &info); query.GetLimit() > 0 {
 			info.Stats = r.stats.unpack()
 		}
 		search.Add(&info)

@@ -35,7 +35,7 @@ func (d *Driver) Lookup(r *adminpb.LookupRequest) *adminpb.LookupReply {
 	}
 	var holders []ids.NodeID
 	add := func(s *rangeState) bool {
-		reply.Ranges = append(reply.Ranges, s.info())
+		reply.Ranges = append(reply.Ranges, d.cluster.info(s))
 		for _, p := range s.desc.GetReplicas() {
 			holders = append(holders, ids.NodeID(p.GetNodeId()))
 		}
@@ -90,9 +90,12 @@ func (d *Driver) List(r *adminpb.ListRangesRequest) *adminpb.ListRangesReply {
 	if r.GetSearch() != nil {
 		return d.search(r.GetStart(), end, r.GetSearch())
 	}
+	if r.GetFoldDormant() {
+		return d.listFolded(r.GetStart(), end)
+	}
 	bytes := 0
 	d.cluster.dir.overlapped(r.GetStart(), end, func(s *rangeState) bool {
-		reply.Ranges = append(reply.Ranges, s.info())
+		reply.Ranges = append(reply.Ranges, d.cluster.info(s))
 		bytes += len(s.desc.GetStart()) + len(s.desc.GetEnd())
 		return len(reply.Ranges) < MaxList && bytes < maxListKeyBytes
 	})
@@ -102,7 +105,7 @@ func (d *Driver) List(r *adminpb.ListRangesRequest) *adminpb.ListRangesReply {
 // Range returns one range, or nil if it is unknown.
 func (d *Driver) Range(r ids.RangeID) *adminpb.RangeInfo {
 	if s := d.cluster.dir.byID[r]; s != nil {
-		return s.info()
+		return d.cluster.info(s)
 	}
 	return nil
 }
@@ -138,7 +141,7 @@ func (d *Driver) Status(now time.Duration) *adminpb.StatusReply {
 			reply.Nodes = append(reply.Nodes, c.nodeStatus(n))
 		}
 	}
-	reply.Ranges = uint64(len(c.dir.byID))
+	reply.Ranges, reply.Dormant = uint64(len(c.dir.byID)), uint64(c.dormant)
 	leaderless, _ := c.leaderless()
 	reply.UnderReplicated, reply.Leaderless = uint64(c.under), uint64(leaderless)
 	reply.Tolerates = c.minTolerance()
@@ -175,6 +178,8 @@ func (c *cluster) nodeStatus(n *node) *adminpb.NodeStatus {
 		ReadOnly:      n.readOnly,
 		Version:       n.binaryVersion,
 
+		Dormancy:            n.marks.reported,
+		Unconfirmed:         uint32(n.marks.unconfirmed),
 		Standing:            n.membership,
 		ReplicaBytes:        uint64(max(0, n.load.bytes)),
 		CpuMicrosPerSecond:  uint64(max(0, n.load.cpu)),

@@ -199,7 +199,16 @@ func (t *Table) checkNext() {
 		if !ok {
 			return
 		}
-		r := t.replica(id)
+		r, e := t.peekID(id)
+		if e != nil {
+			t.checks.due = now + t.checkInterval()
+			t.whenAwake(id, func(r *Replica) {
+				if r != nil {
+					r.onWorker(r.startCheck)
+				}
+			})
+			return
+		}
 		if r == nil || !r.state.Load().leads() {
 			continue // no longer led by this node; the new leader schedules the check
 		}

@@ -182,7 +182,7 @@ func (t *Table) HandleDivergence(m *metapb.Contest) (settled uint64) {
 	}
 	t.persistDivergence(m)
 	r.onWorker(func() {
-		if g := r.group(); g != nil && t.replica(r.id) == r {
+		if g := r.group(); g != nil && t.loaded(r.id) == r {
 			g.HaltDiverged(m)
 		}
 	})

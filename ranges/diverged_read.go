@@ -246,13 +246,14 @@ func (s *state) applyMetadata(k logentry.Kind, body []byte) (err error) {
 
 // Within returns the local ranges that overlap a span, in key order.
 func (t *Table) Within(start, end []byte) (list []ids.RangeID) {
+	t.loadWithin(start, end)
 	for _, r := range t.replicasWithin(0, start, end) {
 		list = append(list, r.id)
 	}
 	return list
 }
 
-// replicasWithin returns the local replicas that overlap a span, except that of range id.
+// replicasWithin returns the loaded replicas that overlap a span, except that of range id.
 func (t *Table) replicasWithin(id ids.RangeID, start, end []byte) (list []*Replica) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

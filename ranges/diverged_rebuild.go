@@ -185,7 +185,7 @@ func (t *Table) reserveSpan(d *metapb.RangeDescriptor) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	id, start, end := ids.RangeID(d.GetRangeId()), d.GetStart(), d.GetEnd()
-	taken := t.overlapLocked(id, d) != nil
+	taken := t.overlapLocked(id, d) != nil || len(t.dormancy.marks.Within(start, end, 1)) > 0
 	for _, p := range t.mu.placeholders {
 		o := p.header.GetDescriptor_()
 		taken = taken || descriptor.Overlaps(start, end, o.GetStart(), o.GetEnd())

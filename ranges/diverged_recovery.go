@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -107,10 +108,7 @@ func (t *Table) restart(
 func (t *Table) startRecovered(old *Replica, created []*store.ReplicaState) (err error) {
 	replicas := make([]*Replica, len(created))
 	for i, rs := range created {
-		t.interned.intern(rs.Descriptor)
-		rs.Applied.Conf = t.interned.conf(rs.Applied.GetConf()).stored
-		id := ids.RangeID(rs.Descriptor.GetRangeId())
-		replicas[i] = newReplica(t, id, rs.Replica, newState(rs))
+		replicas[i] = t.fromStore(ids.RangeID(rs.Descriptor.GetRangeId()), rs)
 	}
 	t.mu.Lock()
 	if old != nil {
@@ -237,14 +235,22 @@ func (t *Table) Drop(id ids.RangeID, settled uint64, ends bool) error {
 	return nil
 }
 
-// Leaderless returns the local ranges that have no known leader, ordered by ID.
+// Leaderless returns the local ranges that have no known leader, ordered by ID. It includes dormant
+// ranges only if they have too few live voters.
 func (t *Table) Leaderless() (list []ids.RangeID) {
 	for _, r := range t.all() {
 		if s := r.state.Load(); s.initialized() && s.lead.leader == 0 {
 			list = append(list, r.id)
 		}
 	}
-	return list
+	t.eachMark(func(e *dormant.Entry) bool {
+		if !t.dormancy.marks.MayElect(e) {
+			list = append(list, e.Mark.Header().Range)
+		}
+		return true
+	})
+	slices.Sort(list)
+	return slices.Compact(list)
 }
 
 // Late notices. A node can be down throughout a recovery and never learn of the divergence. When it

@@ -130,6 +130,7 @@ func (t *Table) DetectSplitBrain() (notify []SplitBrainNotice) {
 	}
 	for _, x := range t.claims.recent(now) {
 		id := ids.RangeID(x.desc.GetRangeId())
+		t.loadWithin(x.desc.GetStart(), x.desc.GetEnd())
 		for _, r := range t.replicasWithin(id, x.desc.GetStart(), x.desc.GetEnd()) {
 			if d := t.compareClaim(r, &x, now); d != nil {
 				notify = append(notify, *d)

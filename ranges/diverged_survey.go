@@ -1,7 +1,9 @@
 package ranges
 
 import (
+	"bytes"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -12,43 +14,49 @@ import (
 
 // Survey describes up to limit replicas for the recovery planner, in key order, beginning with the
 // one that holds start or follows it. done gets the key at which to continue, or nil. It is called
-// once, on a Raft worker or before Survey returns.
+// once, on any goroutine.
 func (t *Table) Survey(
 	start, end []byte, limit int, done func(list []*adminpb.SurveyedReplica, next []byte),
 ) {
-	var next []byte
-	replicas := t.replicasWithin(0, start, end)
-	if len(replicas) > limit {
-		replicas = replicas[:limit]
-		next = replicas[limit-1].descriptor().GetEnd()
-	}
-	if len(replicas) == 0 {
+	replicas, entries, next := t.pageWithin(start, end, limit, func(*state) bool { return true })
+	list := make([]*adminpb.SurveyedReplica, len(replicas)+len(entries))
+	if len(list) == 0 {
 		done(nil, nil)
 		return
 	}
-	list := make([]*adminpb.SurveyedReplica, len(replicas))
 	var finished atomic.Int64
-	for i, r := range replicas {
-		r.onWorker(func() {
-			list[i] = r.survey()
-			if finished.Add(1) == int64(len(list)) {
-				done(list, next)
-			}
+	found := func(i int, r *adminpb.SurveyedReplica) {
+		if list[i] = r; finished.Add(1) < int64(len(list)) {
+			return
+		}
+		slices.SortStableFunc(list, func(a, b *adminpb.SurveyedReplica) int {
+			return bytes.Compare(a.Copy.Range.Descriptor_.GetStart(), b.Copy.Range.Descriptor_.GetStart())
 		})
+		done(list, next)
 	}
+	for i, r := range replicas {
+		r.onWorker(func() { found(len(entries)+i, r.survey()) })
+	}
+	t.surveyDormant(entries, found)
 }
 
-// survey must run on the Raft worker, unless the replica is destroyed.
-func (r *Replica) survey() *adminpb.SurveyedReplica {
-	t, s := r.table, r.state.Load()
-	c := &adminpb.RangeCopy{
+// surveyState describes a replica, apart from its leader and its log.
+func (r *Replica) surveyState(s *state) *adminpb.SurveyedReplica {
+	t := r.table
+	return &adminpb.SurveyedReplica{Closed: uint64(s.closed), Copy: &adminpb.RangeCopy{
 		NodeId: uint64(t.cfg.Node), Serves: s.leads(), Contest: t.diverged.get(r.id),
 		Range: &adminpb.RangeInfo{Descriptor_: s.desc}, Mode: s.mode,
 		Replica: &adminpb.ReplicaInfo{
 			ReplicaId: uint64(r.self), Term: uint64(s.lead.term), Applied: uint64(s.applied),
 		},
-	}
-	found := &adminpb.SurveyedReplica{Copy: c, Closed: uint64(s.closed)}
+	}}
+}
+
+// survey must run on the Raft worker, unless the replica is destroyed.
+func (r *Replica) survey() *adminpb.SurveyedReplica {
+	t, s := r.table, r.state.Load()
+	found := r.surveyState(s)
+	c := found.Copy
 	switch {
 	case s.destroyed:
 		c.Error = "it has been stopped"

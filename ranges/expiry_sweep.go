@@ -121,7 +121,7 @@ func (t *Table) startSweeps() {
 		if !ok {
 			return
 		}
-		r := t.replica(id)
+		r := t.loaded(id)
 		if r != nil && r.enqueue(multiraft.TaskFunc(r.startSweep), 0) == nil {
 			continue
 		}

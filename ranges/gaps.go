@@ -20,6 +20,9 @@ func (t *Table) configureGaps() {
 // own, as when a job outlives a split. The caller must have waited for the writes that it needs to
 // see. It is safe for concurrent use.
 func (r *Replica) openGaps(lower, upper []byte) *gaps.Reader {
+	if r.sleeper.mark != nil {
+		return nil // nothing would remove a view's gaps
+	}
 	g := r.gaps.Open(&r.table.gaps)
 	if now, there := r.afterOpen(); !there || !now.desc.HoldsSpan(lower, upper) {
 		g.Close()

@@ -176,6 +176,7 @@ func (c *gcPass) end(complete bool) {
 			return
 		}
 		c.r.maint.gcEligible = false
+		c.r.sleeper.gcDue.Store(0)
 		// schedule another pass for garbage that is still too recent to collect
 		c.r.queueForGC(c.r.state.Load())
 		return
@@ -252,6 +253,7 @@ func (r *Replica) queueForGC(s *state) {
 	r.maint.gcQueued[kind] = true
 	t := r.table
 	after := t.cfg.GCWindow / gcSteps * gcDelaySteps
+	r.sleeper.gcDue.CompareAndSwap(0, t.cfg.Physical.Wall()+after.Milliseconds())
 	t.gcQueue.add(gcQueueEntry{r.id, t.cfg.Physical.Monotonic() + after, s.size(), kind})
 }
 
@@ -288,7 +290,7 @@ func (l *gcQueue) due(now time.Duration, scale int64) (list []gcQueueEntry) {
 // markGCEligible marks the due ranges as dirty and eligible for collection.
 func (t *Table) markGCEligible() {
 	for _, e := range t.gcQueue.due(t.cfg.Physical.Monotonic(), t.cfg.scanScale()) {
-		r := t.replica(e.id)
+		r := t.loaded(e.id)
 		if r == nil {
 			continue
 		}

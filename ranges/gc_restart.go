@@ -1,8 +1,10 @@
 package ranges
 
 import (
+	"cmp"
 	"context"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -11,26 +13,34 @@ import (
 // larger than they are. Compression can hide such spans, which then wait for Pebble. It is safe for
 // concurrent use.
 func (t *Table) FindEmptied(ctx context.Context) error {
-	st, replicas := t.cfg.Store.State(), t.all()
+	st, view := t.cfg.Store.State(), &Replica{table: t}
 	excess, err := st.TableBytes([]byte{kv.SystemPrefix}, []byte{kv.EndPrefix})
-	for _, r := range replicas {
-		excess -= r.state.Load().size() * 5 / 4
-	}
+	t.eachState(func(_ *Replica, s *state) bool {
+		excess -= s.size() * 5 / 4
+		return excess >= minDeadBytes
+	})
 	if err != nil || excess < minDeadBytes {
 		return err
 	}
-	for _, r := range replicas {
-		s := r.state.Load()
-		if ctx.Err() != nil || !s.initialized() || r.isOverwritten(s) {
-			continue
+	t.eachState(func(r *Replica, s *state) bool {
+		if s.initialized() && !cmp.Or(r, view).isOverwritten(s) {
+			var size int64
+			size, err = st.TableBytes(s.desc.GetStart(), s.desc.GetEnd())
+			if err == nil && size-s.size() >= max(minDeadBytes, s.size()) {
+				st.MarkEmptied(s.desc.GetStart(), s.desc.GetEnd())
+			}
 		}
-		size, err := st.TableBytes(s.desc.GetStart(), s.desc.GetEnd())
-		if err != nil {
-			return err
-		}
-		if size-s.size() >= max(minDeadBytes, s.size()) {
-			st.MarkEmptied(s.desc.GetStart(), s.desc.GetEnd())
+		return err == nil && ctx.Err() == nil
+	})
+	return err
+}
+
+// eachState visits all replicas until visit returns false. r is nil for a dormant one.
+func (t *Table) eachState(visit func(r *Replica, s *state) bool) {
+	for _, r := range t.all() {
+		if !visit(r, r.state.Load()) {
+			return
 		}
 	}
-	return nil
+	t.eachMark(func(e *dormant.Entry) bool { return visit(nil, stateOfMark(e.Mark.Decode())) })
 }

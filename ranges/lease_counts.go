@@ -25,6 +25,9 @@ func (r *Replica) publish(s *state) {
 	if old != nil && !s.keepsData(old) {
 		r.gaps.Reset(&r.table.gaps)
 	}
+	if old == nil || old.applied != s.applied {
+		r.touch()
+	}
 	r.state.Store(s)
 	r.table.leaseCounts.move(old, s)
 }
@@ -135,7 +138,7 @@ func hasQuorum(set string, counts func(ids.NodeID) bool) bool {
 // HoldsLease reports whether this node currently holds the lease for range id, and in which term.
 // It is used by the simulator and is safe for concurrent use.
 func (t *Table) HoldsLease(id ids.RangeID) (ids.Term, bool) {
-	r := t.replica(id)
+	r := t.loaded(id)
 	if r == nil {
 		return 0, false
 	}

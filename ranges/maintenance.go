@@ -53,7 +53,7 @@ func (t *Table) Maintain() {
 	}
 	slices.Sort(list)
 	for _, id := range list {
-		r := t.replica(id)
+		r := t.loaded(id)
 		if r == nil {
 			continue
 		}
@@ -62,6 +62,7 @@ func (t *Table) Maintain() {
 		}
 	}
 	t.checkIdleRanges()
+	t.MaintainDormancy()
 }
 
 // scanBudget limits the average number of bytes that one kind of background scan reads per
@@ -83,6 +84,7 @@ type maintenanceState struct {
 	unchecked  bool // queued for a consistency check
 	// in the table's recountQueue, or being recounted
 	recountQueued bool
+	recounting    bool
 	// Log index of the last statistics correction. Mismatches found before it are ignored.
 	corrected    ids.Index
 	noSplit      int64 // skip the split key search until the range exceeds this size; 0 if unset
@@ -114,7 +116,9 @@ func (u *maintenanceState) young(now time.Duration) bool { return now-u.since < 
 
 // follow resets the state, except for the flags that mirror the table's queues.
 func (u *maintenanceState) follow() {
-	*u = maintenanceState{gcQueued: u.gcQueued, recountQueued: u.recountQueued}
+	*u = maintenanceState{
+		gcQueued: u.gcQueued, recountQueued: u.recountQueued, recounting: u.recounting,
+	}
 }
 
 // revisit marks the range as dirty. It must run on the Raft worker.
@@ -136,6 +140,7 @@ func (r *Replica) leaderApplied(old *state, structural bool) {
 	if !old.lead.ready {
 		r.startTracking(0) // the load is unknown until this leader has measured it
 		r.indexExpiries(s, nil)
+		r.collectIfDue(s)
 	}
 	if structural {
 		r.sendReport()

@@ -46,7 +46,7 @@ func (t *Table) checkIdleRanges() {
 			continue
 		}
 		for _, id := range a.written[i].take() {
-			r := t.replica(id)
+			r := t.loaded(id)
 			if r != nil && r.enqueue(multiraft.TaskFunc(r.forgetIfIdle), 0) != nil {
 				a.written[i].add(id)
 			}

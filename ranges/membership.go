@@ -41,14 +41,24 @@ func (t *Table) RunCommand(o *metapb.Order, done func(error)) {
 		t.merge(o, done)
 		return
 	}
-	r := t.replica(id)
-	if r == nil {
-		done(fmt.Errorf("change %v: %w", id, ErrNoReplica))
-		return
-	}
-	if err := r.enqueue(multiraft.TaskFunc(func() { r.runCommand(o, done) }), 0); err != nil {
+	t.command(id, func(r *Replica) { r.runCommand(o, done) }, func(err error) {
 		done(fmt.Errorf("change %v: %w", id, err))
-	}
+	})
+}
+
+// command calls run on the Raft worker of a range, after its election if it is dormant. If that is
+// impossible, it calls fail.
+func (t *Table) command(id ids.RangeID, run func(*Replica), fail func(error)) {
+	t.whenAwake(id, func(r *Replica) {
+		if r == nil {
+			fail(ErrNoReplica)
+		} else if err := r.enqueue(multiraft.TaskFunc(func() { run(r) }), 0); err != nil {
+			if r.state.Load().destroyed {
+				err = ErrNotLeader // it may just have been unloaded, so a retry can succeed
+			}
+			fail(err)
+		}
+	})
 }
 
 // runCommand executes a leadership transfer or membership change on the Raft worker.

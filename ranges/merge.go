@@ -47,15 +47,11 @@ type merge struct {
 // merge starts a merge for Table.RunCommand.
 func (t *Table) merge(o *metapb.Order, done func(error)) {
 	id := ids.RangeID(o.GetRangeId())
-	l := t.replica(id)
-	if l == nil {
-		done(fmt.Errorf("merge %v: %w", id, ErrNoReplica))
-		return
-	}
-	task := func() { l.startMerge(o, done) }
-	if err := l.enqueue(multiraft.TaskFunc(task), 0); err != nil {
-		done(fmt.Errorf("merge %v: %w", id, err))
-	}
+	t.whenAwake(ids.RangeID(o.GetOtherRangeId()), func(*Replica) {
+		t.command(id, func(l *Replica) { l.startMerge(o, done) }, func(err error) {
+			done(fmt.Errorf("merge %v: %w", id, err))
+		})
+	})
 }
 
 // startMerge starts a merge on the left half's Raft worker.

@@ -101,7 +101,7 @@ func (t *Table) claimRight(
 	id := ids.RangeID(right.GetRangeId())
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	x := t.mu.byID[id]
+	x := t.mu.byID[id] // it has the barrier, so it cannot be dormant
 	if x == nil {
 		return nil, fmt.Errorf("cannot absorb %v: this node has no replica of it", id)
 	}
@@ -192,6 +192,7 @@ func (t *Table) absorbedRemoved(x *Replica, into ids.RangeID) {
 	x.publish(&s)
 	x.abandon() // redirects the waiting requests to the merged range
 	x.continuations.close()
+	x.endWaking()
 	if err := t.eraseRecords(x.id); err != nil {
 		// The records are harmless, and the next startup retries.
 		t.cfg.Logger.Error("cannot remove the records of an absorbed range", "range", x.id, "error", err)
@@ -250,7 +251,11 @@ func (t *Table) awaitsAbsorb(m *metapb.MergeMark) bool {
 }
 
 func (t *Table) awaitsAbsorbLocked(m *metapb.MergeMark) bool {
-	left := t.mu.byID[ids.RangeID(m.GetRangeId())]
+	id := ids.RangeID(m.GetRangeId())
+	if e := t.dormancy.marks.Get(id); e != nil && !canary.On(canary.DormantLeftAbsent) {
+		return uint64(e.Mark.Header().Generation) <= m.GetGeneration()
+	}
+	left := t.mu.byID[id]
 	return left != nil && left.state.Load().initialized() &&
 		left.descriptor().GetGeneration() <= m.GetGeneration()
 }
@@ -324,7 +329,7 @@ func (a *Admission) stopSubsumed(left []*Replica, next func(error)) {
 			return
 		case canary.On(canary.SubsumeApart):
 			a.table.destroy(x, ids.EveryReplica)
-		case a.table.replica(x.id) == x:
+		case a.table.loaded(x.id) == x:
 			x.applyPaused = true
 			x.reads.replace()
 			a.Incoming.Subsume(x.id, s.desc.GetStart(), s.desc.GetEnd())

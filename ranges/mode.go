@@ -134,7 +134,11 @@ func (s *state) adoptMode(m *metapb.RangeMode) {
 // ModeOf returns the newer mode of this node's replicas of a range and of range 1, or nil.
 func (t *Table) ModeOf(id ids.RangeID) *metapb.RangeMode {
 	var newest state
-	for _, r := range []*Replica{t.replica(id), t.replica(1)} {
+	own, e := t.peekID(id)
+	if e != nil {
+		own, _ = t.readStored(e) // Describe reports the error
+	}
+	for _, r := range []*Replica{own, t.loaded(1)} {
 		if r != nil {
 			newest.adoptMode(r.state.Load().mode)
 		}

@@ -376,6 +376,9 @@ func (r *Replica) serveReads(list []*read) {
 func (r *Replica) afterOpen() (now *state, there bool) {
 	replacing := r.reads.isReplacing()
 	now = r.state.Load()
+	if e := r.sleeper.mark; e != nil { // a view, whose state is valid only with its mark
+		return now, r.table.dormancy.marks.Has(e)
+	}
 	return now, !now.destroyed && !replacing
 }
 

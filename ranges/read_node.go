@@ -5,25 +5,32 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Limits of one response to kv.VerbNodeTimestamp.
 const (
-	maxNodeTimestampRanges = 8192
+	maxNodeTimestampRanges = 8192 // of leaders, and again of dormant replicas
 	maxNodeTimestampBytes  = 2 << 20
 )
 
 // nodeTimestamp is a kv.VerbNodeTimestamp request in progress. It consists of an ordinary timestamp
-// request for each range that this node appears to lead, so it needs no safety argument of its own.
+// request for each range that this node appears to lead, and of the same for its dormant replicas,
+// so it needs no safety argument of its own.
 type nodeTimestamp struct {
-	req      *kv.Request
-	done     func(*kv.Response)
-	requests []kv.Request
-	results  []hlc.Timestamp // 0 for a request that failed
-	left     atomic.Int64
-	resume   []byte
+	req    *kv.Request
+	done   func(*kv.Response)
+	parts  []timestampPart // those of the leaders, then those of the marks
+	left   atomic.Int64
+	resume []byte
+}
+
+// timestampPart is the request's part in one range.
+type timestampPart struct {
+	start, end []byte
+	ts         hlc.Timestamp // 0 if it has failed
 }
 
 func (t *Table) submitNodeTimestamp(req *kv.Request, done func(*kv.Response)) {
@@ -31,59 +38,88 @@ func (t *Table) submitNodeTimestamp(req *kv.Request, done func(*kv.Response)) {
 }
 
 func (n *nodeTimestamp) run(t *Table) {
-	b, size := &leaseReads{table: t}, 0
-	t.mu.RLock()
-	t.mu.spans.visit(n.req.Key, n.req.End, func(r *Replica) bool {
-		s := r.state.Load()
-		if !s.leads() {
-			return true
-		}
-		start := slices.MaxFunc([][]byte{n.req.Key, s.desc.GetStart()}, bytes.Compare)
-		end := slices.MinFunc([][]byte{n.req.End, s.desc.GetEnd()}, bytes.Compare)
-		if len(b.list) == maxNodeTimestampRanges || size > maxNodeTimestampBytes {
-			n.resume = start
-			return false
-		}
-		if bytes.Compare(start, end) < 0 {
-			size += len(start) + len(end)
-			b.list = append(b.list, read{r: r})
-			n.requests = append(n.requests,
-				kv.Request{Verb: kv.VerbReadTimestamp, Key: start, End: end})
-		}
-		return true
-	})
-	t.mu.RUnlock()
-	n.results = make([]hlc.Timestamp, len(b.list))
-	n.left.Store(int64(len(b.list)) + 1)
-	for i := range b.list {
-		b.list[i].req = &n.requests[i]
-		b.list[i].done = func(resp *kv.Response) {
-			if resp.Code == kv.CodeOK {
-				n.results[i] = resp.Timestamp
-			}
-			n.finishOne()
+	leaders, entries, resume :=
+		t.pageWithin(n.req.Key, n.req.End, maxNodeTimestampRanges, (*state).leads)
+	n.resume, n.parts = resume, make([]timestampPart, 0, len(leaders)+len(entries))
+	b := &leaseReads{table: t, list: make([]read, 0, len(leaders))}
+	for _, r := range leaders {
+		if part := n.add(r.descriptor().GetStart(), r.descriptor().GetEnd()); part != nil {
+			req := &kv.Request{Verb: kv.VerbReadTimestamp, Key: part.start, End: part.end}
+			b.list = append(b.list, read{r: r, req: req, done: func(resp *kv.Response) {
+				if resp.Code == kv.CodeOK {
+					part.ts = resp.Timestamp
+				}
+				n.finishOne()
+			}})
 		}
 	}
+	for _, e := range entries {
+		n.add([]byte(e.Mark.Start()), []byte(e.Mark.End()))
+	}
+	n.left.Store(int64(len(b.list)) + 1)
 	if len(b.list) > 0 {
 		b.begin()
 	}
-	n.finishOne()
+	n.confirmMarks(t, entries, n.parts[len(b.list):])
+}
+
+// add adds the part for a range, or returns nil if it has none of the request's keys.
+func (n *nodeTimestamp) add(start, end []byte) *timestampPart {
+	start = slices.MaxFunc([][]byte{n.req.Key, start}, bytes.Compare)
+	end = slices.MinFunc([][]byte{n.req.End, end}, bytes.Compare)
+	if bytes.Compare(start, end) >= 0 {
+		return nil
+	}
+	n.parts = append(n.parts, timestampPart{start: start, end: end})
+	return &n.parts[len(n.parts)-1]
+}
+
+func (n *nodeTimestamp) confirmMarks(t *Table, entries []*dormant.Entry, parts []timestampPart) {
+	if len(entries) == 0 {
+		n.finishOne()
+		return
+	}
+	ts, err := t.currentTime() // the ranges may have expiries
+	if err != nil {
+		n.finishOne()
+		return
+	}
+	t.dormancy.marks.Confirm(entries, ts, func(outcomes []dormant.Outcome) {
+		for i, outcome := range outcomes {
+			if outcome != dormant.Confirmed {
+				continue
+			}
+			if parts[i].ts = ts; t.cfg.Witness != nil {
+				h := entries[i].Mark.Header()
+				t.cfg.Witness.Read(h.Range, h.Term, ts, false)
+			}
+		}
+		n.finishOne()
+	})
 }
 
 func (n *nodeTimestamp) finishOne() {
 	if n.left.Add(-1) > 0 {
 		return
 	}
-	resp := &kv.Response{ID: n.req.ID, More: n.resume != nil, ResumeKey: n.resume}
-	for i, ts := range n.results {
-		switch req, last := &n.requests[i], len(resp.Rows)-1; {
-		case ts == 0:
-		case last >= 0 && bytes.Equal(resp.Rows[last].Value, req.Key):
-			resp.Rows[last].Value = req.End
-		default:
-			resp.Rows = append(resp.Rows, kv.KeyValue{Key: req.Key, Value: req.End})
+	slices.SortFunc(n.parts, func(a, b timestampPart) int { return bytes.Compare(a.start, b.start) })
+	resp, size := &kv.Response{ID: n.req.ID, ResumeKey: n.resume}, 0
+	for _, part := range n.parts {
+		if size > maxNodeTimestampBytes {
+			resp.ResumeKey = part.start
+			break
 		}
-		resp.Timestamp = max(resp.Timestamp, ts)
+		switch last := len(resp.Rows) - 1; {
+		case part.ts == 0:
+		case last >= 0 && bytes.Equal(resp.Rows[last].Value, part.start):
+			size += len(part.end) - len(part.start)
+			resp.Rows[last].Value = part.end
+		default:
+			size += len(part.start) + len(part.end)
+			resp.Rows = append(resp.Rows, kv.KeyValue{Key: part.start, Value: part.end})
+		}
+		resp.Timestamp = max(resp.Timestamp, part.ts)
 	}
+	resp.More = resp.ResumeKey != nil
 	n.done(resp)
 }

@@ -115,7 +115,7 @@ func (r *Replica) peerStatus() *peerStatus {
 
 // OnProgress implements multiraft.Config.OnProgress.
 func (t *Table) OnProgress(id ids.RangeID) {
-	if r := t.replica(id); r != nil {
+	if r := t.loaded(id); r != nil {
 		r.sendReport()
 	}
 }
@@ -210,7 +210,10 @@ func (t *Table) Applied(rangeIDs []uint64) *adminpb.AppliedReply {
 		Indexes: make([]uint64, len(rangeIDs)), Leads: make([]bool, len(rangeIDs)),
 	}
 	for i, id := range rangeIDs {
-		if r := t.replica(ids.RangeID(id)); r != nil {
+		if r, e := t.peekID(ids.RangeID(id)); e != nil {
+			h := e.Mark.Header()
+			reply.Indexes[i], reply.Leads[i] = uint64(h.Index), h.Leader == t.cfg.Node
+		} else if r != nil {
 			if s := r.state.Load(); !s.lead.halted && !s.destroyed {
 				reply.Indexes[i], reply.Leads[i] = uint64(s.applied), s.leads()
 			}
@@ -224,7 +227,11 @@ func (t *Table) Applied(rangeIDs []uint64) *adminpb.AppliedReply {
 func (t *Table) Describe(
 	id ids.RangeID, done func(*adminpb.ReplicaInfo, *adminpb.RangeInfo, bool),
 ) {
-	r := t.replica(id)
+	r, e := t.peekID(id)
+	if e != nil {
+		t.describeDormant(e, done)
+		return
+	}
 	if r == nil {
 		done(nil, nil, false)
 		return

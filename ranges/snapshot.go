@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -45,6 +46,7 @@ func (t *Table) AdmitSnapshot(h *metapb.SnapshotHeader) (*Admission, error) {
 		h.GetDescriptor_().GetRangeId() != h.GetRangeId() {
 		return nil, refuseSnapshot(h, "its descriptor does not place the target replica on this node")
 	}
+	t.loadWithin(h.GetDescriptor_().GetStart(), h.GetDescriptor_().GetEnd())
 	if r := t.replica(ids.RangeID(h.GetRangeId())); r != nil && t.snapshotDiverges(r, h) {
 		return nil, refuseSnapshot(h, errSplitBrain.Error())
 	}
@@ -132,6 +134,10 @@ func (t *Table) checkSpanLocked(h *metapb.SnapshotHeader) error {
 			descriptor.Overlaps(d.GetStart(), d.GetEnd(), o.GetStart(), o.GetEnd()) {
 			return refuseSnapshot(h, "an overlapping snapshot is being received")
 		}
+	}
+	if marks := t.dormancy.marks; !canary.On(canary.SnapshotIgnoresMark) &&
+		(marks.Get(id) != nil || len(marks.Within(d.GetStart(), d.GetEnd(), 1)) > 0) {
+		return refuseSnapshot(h, "it overlaps a dormant replica")
 	}
 	if _, leaving := t.mu.removing[id]; leaving {
 		return refuseSnapshot(h, "an older replica is being destroyed")

@@ -90,15 +90,9 @@ func (t *Table) SplitSticky(id ids.RangeID, key []byte, until int64,
 func (t *Table) split(id ids.RangeID, key []byte, generation uint64, sticky int64,
 	done func(left, right *metapb.RangeDescriptor, err error),
 ) {
-	r := t.replica(id)
-	if r == nil {
-		done(nil, nil, fmt.Errorf("split %v: %w", id, ErrNoReplica))
-		return
-	}
-	task := func() { r.startSplit(key, generation, sticky, done) }
-	if err := r.enqueue(multiraft.TaskFunc(task), len(key)); err != nil {
+	t.command(id, func(r *Replica) { r.startSplit(key, generation, sticky, done) }, func(err error) {
 		done(nil, nil, fmt.Errorf("split %v: %w", id, err))
-	}
+	})
 }
 
 // startSplit starts a split on the Raft worker.
@@ -331,6 +325,8 @@ func (r *Replica) applySplit(b *store.Batch, next *state, h logentry.Header, bod
 func (t *Table) stageRight(b *store.Batch, sp *stagedSplit) error {
 	t.mu.RLock()
 	existing, leaving := t.mu.byID[sp.id], t.mu.removing[sp.id].next
+	// A dormant replica of the right half can only be a later one, with other keys.
+	slept := t.dormancy.marks.Get(sp.id) != nil
 	t.mu.RUnlock()
 	next, err := t.cfg.Store.Log().Tombstone(sp.id)
 	if err != nil {
@@ -340,7 +336,7 @@ func (t *Table) stageRight(b *store.Batch, sp *stagedSplit) error {
 		// Only this split can create that replica on this node.
 		return errRightExists
 	}
-	if existing != nil || sp.self < max(next, leaving) {
+	if existing != nil || slept || sp.self < max(next, leaving) {
 		d := sp.right.desc
 		sp.right = nil
 		return mvcc.DeleteSpan(b.Pebble(), d.GetStart(), d.GetEnd())

@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -46,7 +47,8 @@ func (t *Table) OnCandidate(id ids.RangeID, self ids.ReplicaID) {
 	_, leaving := t.mu.removing[id]
 	_, comes := t.mu.creating[id]
 	next, err := t.cfg.Store.Log().Tombstone(id)
-	if leaving || comes || t.mu.byID[id] != nil || err != nil || self < next {
+	slept := t.dormancy.marks.Get(id) != nil && !canary.On(canary.CandidateIgnoresMark)
+	if leaving || comes || slept || t.mu.byID[id] != nil || err != nil || self < next {
 		return
 	}
 	r := newReplica(t, id, self, &state{})
@@ -90,7 +92,7 @@ func (t *Table) withdrawLocked(x *Replica, start []byte) {
 		t.mu.Lock()
 		delete(t.mu.removing, x.id)
 		t.mu.Unlock()
-		if parent := t.find(start); parent != nil {
+		if parent, _ := t.peek(start, false); parent != nil {
 			if g := parent.raft.Load(); g != nil {
 				g.ResumeApply()
 			}

@@ -5,10 +5,12 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -34,23 +36,42 @@ func (t *Table) route(req *kv.Request, done func(*kv.Response)) *Replica {
 		t.submitNodeTimestamp(req, done)
 		return nil
 	} else if resp == nil {
-		key, r := routeKey(req), (*Replica)(nil)
-		if req.Verb == kv.VerbScan && req.Flags&kv.FlagReverse != 0 {
-			r = t.findBefore(req.End)
-		} else {
-			r = t.find(key)
+		r, e := t.peekFor(req)
+		if e != nil {
+			if t.readDormant(e, req, done) {
+				return nil
+			}
+			r, resp = t.loadForRequest(e)
 		}
 		if r != nil {
-			if req.Trace != nil {
-				req.Trace.Range = r.id
-			}
-			return r
+			return r.accept(req, done)
 		}
-		resp = t.wrongRange(key, req.End)
+		if resp == nil {
+			resp = t.wrongRange(routeKey(req), req.End)
+		}
 	}
 	resp.ID = req.ID
 	done(resp)
 	return nil
+}
+
+func (t *Table) peekFor(req *kv.Request) (*Replica, *dormant.Entry) {
+	if req.Verb == kv.VerbScan && req.Flags&kv.FlagReverse != 0 {
+		return t.peek(req.End, true)
+	}
+	return t.peek(routeKey(req), false)
+}
+
+// accept returns r, or nil if it holds the request back until the range has elected a leader.
+func (r *Replica) accept(req *kv.Request, done func(*kv.Response)) *Replica {
+	r.touch()
+	if r.sleeper.waking.Load() && r.awaitLeader(func() { r.table.Submit(req, done) }) {
+		return nil
+	}
+	if req.Trace != nil {
+		req.Trace.Range = r.id
+	}
+	return r
 }
 
 // submitWrite runs the part of a write that may read from disk, on the caller's goroutine.
@@ -429,5 +450,11 @@ func (t *Table) overlapping(start, end []byte) []*metapb.RangeDescriptor {
 		found = append(found, r.descriptor())
 		return len(found) < maxDescriptors
 	})
-	return found
+	for _, e := range t.dormancy.marks.Within(start, end, maxDescriptors) {
+		found = append(found, e.Mark.Decode().Descriptor)
+	}
+	slices.SortFunc(found, func(a, b *metapb.RangeDescriptor) int {
+		return bytes.Compare(a.GetStart(), b.GetStart())
+	})
+	return found[:min(len(found), maxDescriptors)]
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/tidwall/btree"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
@@ -58,6 +59,7 @@ type Table struct {
 	staged      *stagedAt       // nil if rows is nil
 	buffers     changeBuffers
 	gaps        gaps.Cache
+	dormancy    dormancy
 
 	full, shortHistory atomic.Pointer[prefixSet] // see quota.go
 	// lease is groupLease; tests replace it.
@@ -144,6 +146,7 @@ func New(cfg Config) (*Table, error) {
 	}
 	t.dirty.freezes = newFreezes()
 	t.configureGaps()
+	t.openMarks()
 	t.buffers.limit.Store(cfg.ChangeBufferBytes)
 	t.buffers.loadSlots = make(chan struct{}, max(cfg.ChangeBufferBytes/kv.MaxFrameBytes, 2))
 	t.buffers.scanSlots = make(chan struct{}, maxCatchUps)
@@ -163,7 +166,11 @@ func New(cfg Config) (*Table, error) {
 func (t *Table) Start(h *multiraft.Host) error {
 	t.host = h
 	var loaded []*Replica
+	var marks []dormant.Mark
 	err := t.cfg.Store.Preload(func(s store.Stored) error {
+		if s.Mark != "" {
+			marks = append(marks, s.Mark)
+		}
 		if s.Replica == nil {
 			return nil
 		}
@@ -173,6 +180,9 @@ func (t *Table) Start(h *multiraft.Host) error {
 		}
 		return err
 	})
+	if err == nil {
+		err = t.startMarks(marks, loaded)
+	}
 	if err != nil {
 		return fmt.Errorf("load replicas: %w", err)
 	}
@@ -202,9 +212,7 @@ func (t *Table) load(stored store.Stored) (*Replica, error) {
 	if rs.Replica < next {
 		return nil, t.erase(id, next, rs.Descriptor)
 	}
-	t.interned.intern(rs.Descriptor)
-	rs.Applied.Conf = t.interned.conf(rs.Applied.GetConf()).stored
-	r := newReplica(t, id, rs.Replica, newState(rs))
+	r := t.fromStore(id, rs)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if other := t.overlapLocked(id, rs.Descriptor); other != nil {
@@ -218,6 +226,12 @@ func (t *Table) load(stored store.Stored) (*Replica, error) {
 	return r, nil
 }
 
+func (t *Table) fromStore(id ids.RangeID, rs *store.ReplicaState) *Replica {
+	t.interned.intern(rs.Descriptor)
+	rs.Applied.Conf = t.interned.conf(rs.Applied.GetConf()).stored
+	return newReplica(t, id, rs.Replica, newState(rs))
+}
+
 func (t *Table) addGroup(r *Replica, campaign bool) error {
 	g, err := t.host.AddGroup(r.groupConfig(campaign))
 	if err != nil {
@@ -227,34 +241,32 @@ func (t *Table) addGroup(r *Replica, campaign bool) error {
 	return nil
 }
 
-// find returns the initialized replica that contains key, or nil.
+// find returns the initialized replica that contains key, or nil. It loads a dormant replica.
 func (t *Table) find(key []byte) *Replica {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	if r := t.mu.spans.floor(key, false); r != nil && r.descriptor().Holds(key) {
-		return r
+	r, e := t.peek(key, false)
+	if e != nil {
+		return t.replica(e.Mark.Header().Range)
 	}
-	return nil
+	return r
 }
 
-// findBefore returns the replica that contains the keys just below end.
-func (t *Table) findBefore(end []byte) *Replica {
+// peek returns the initialized replica that contains key, or else the mark that does, or neither.
+// If before is set, it looks for the keys just below key.
+func (t *Table) peek(key []byte, before bool) (*Replica, *dormant.Entry) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	r := t.mu.spans.floor(end, true)
-	if r != nil && bytes.Compare(end, r.descriptor().GetEnd()) <= 0 {
-		return r
+	if r := t.mu.spans.floor(key, before); r != nil {
+		if c := bytes.Compare(key, r.descriptor().GetEnd()); c < 0 || before && c == 0 {
+			return r, nil
+		}
 	}
-	return nil
+	return nil, t.dormancy.marks.Find(key, before)
 }
 
-func (t *Table) replica(id ids.RangeID) *Replica {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	return t.mu.byID[id]
-}
+// replica returns the replica of a range, or nil. It loads a dormant replica.
+func (t *Table) replica(id ids.RangeID) *Replica { return t.loadByID(id, false) }
 
-// all returns the replicas ordered by range ID.
+// all returns the loaded replicas ordered by range ID.
 func (t *Table) all() []*Replica {
 	t.mu.RLock()
 	list := make([]*Replica, 0, len(t.mu.byID))
@@ -280,7 +292,10 @@ func (t *Table) overlapLocked(id ids.RangeID, d *metapb.RangeDescriptor) (other 
 // Route returns the descriptor of the local replica that contains key, and its presumed leader, or
 // 0 if unknown. The descriptor must not be modified.
 func (t *Table) Route(key []byte) (d *metapb.RangeDescriptor, leader ids.NodeID, ok bool) {
-	r := t.find(key)
+	r, e := t.peek(key, false)
+	if e != nil {
+		return e.Mark.Decode().Descriptor, t.wakerOf(e), true
+	}
 	if r == nil {
 		return nil, 0, false
 	}
@@ -290,15 +305,15 @@ func (t *Table) Route(key []byte) (d *metapb.RangeDescriptor, leader ids.NodeID,
 
 // Leads reports whether this node is the ready leader of range id.
 func (t *Table) Leads(id ids.RangeID) bool {
-	r := t.replica(id)
+	r := t.loaded(id)
 	return r != nil && r.state.Load().leads()
 }
 
-// Counts returns the number of replicas and leaders on this node.
+// Counts returns the number of replicas on this node, loaded or dormant, and of leaders.
 func (t *Table) Counts() (replicas, leaders int) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return len(t.mu.byID), int(t.leaders.Load())
+	return len(t.mu.byID) + t.dormancy.marks.Len(), int(t.leaders.Load())
 }
 
 // Gone reports whether a replica of range id, on any node, is known to be permanently removed, and
@@ -334,7 +349,7 @@ func (t *Table) Gone(id ids.RangeID, replica ids.ReplicaID) (next ids.ReplicaID,
 // is destroyed only when nothing on this node needs it. An ignored notice is repeated. The host
 // calls OnGone on the range's Raft worker.
 func (t *Table) OnGone(id ids.RangeID, next ids.ReplicaID) {
-	r := t.replica(id)
+	r := t.loaded(id)
 	if r == nil || r.self >= next || r.state.Load().lead.isLeader ||
 		r.group().HasPendingApplies() ||
 		next == ids.EveryReplica && !r.removable() {
@@ -346,7 +361,7 @@ func (t *Table) OnGone(id ids.RangeID, next ids.ReplicaID) {
 // OnHalted schedules a range report when a follower of range id halts or recovers. The host calls
 // it on the range's Raft worker.
 func (t *Table) OnHalted(id ids.RangeID) {
-	if r := t.replica(id); r != nil {
+	if r := t.loaded(id); r != nil {
 		r.maint.silentChecks = maxSilentChecks
 		r.revisit()
 	}
@@ -391,6 +406,7 @@ func (t *Table) destroyed(r *Replica, next ids.ReplicaID) {
 	r.publish(&s)
 	r.abandon()
 	r.continuations.close()
+	r.endWaking()
 	if err := t.erase(r.id, next, d); err != nil {
 		t.cfg.Logger.Error("cannot destroy a replica; its span stays reserved until a restart removes it",
 			"range", r.id, "replica", r.self, "error", err)
@@ -535,6 +551,8 @@ type Counters struct {
 	Resolved      uint64 // attempts to resolve abandoned transactions
 	FollowerReads uint64 // follower reads served
 	DeletedKeys   uint64 // deleted keys that scans have stepped over
+	// Dormant replicas that were loaded, replicas that were unloaded, and reads of dormant ones.
+	Loads, Unloads, DormantReads uint64
 }
 
 // Counters returns the current metrics. It is safe for concurrent use.
@@ -543,5 +561,7 @@ func (t *Table) Counters() Counters {
 		Sessions: t.metrics.sessions.Load(), Expired: t.metrics.expired.Load(),
 		Resolved: t.metrics.resolved.Load(), FollowerReads: t.metrics.followerReads.Load(),
 		ExpiredKeys: t.metrics.expiredKeys.Load(), DeletedKeys: t.gaps.Stepped(),
+		Loads: t.dormancy.loads.Load(), Unloads: t.dormancy.unloads.Load(),
+		DormantReads: t.dormancy.reads.Load(),
 	}
 }

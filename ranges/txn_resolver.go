@@ -82,7 +82,7 @@ func (t *Table) CheckTransactions() {
 	t.stepSweeps()
 	t.heartbeats.expire(t.cfg.Physical.Monotonic())
 	for _, id := range t.txnRanges.take() {
-		if r := t.replica(id); r != nil && r.enqueue(multiraft.TaskFunc(r.checkTxns), 0) != nil {
+		if r := t.loaded(id); r != nil && r.enqueue(multiraft.TaskFunc(r.checkTxns), 0) != nil {
 			t.txnRanges.add(id)
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/interval"
 	"github.com/flotilla-kv/flotilla/multiraft"
@@ -24,6 +25,9 @@ type Watch struct {
 	previous   []byte // prefix of the keys for which to include previous values, or empty
 	wake       func()
 	backup     bool // exempt from the mode
+	// followsDormant is set if the client accepts a watch on dormant ranges (dormant_watch.go).
+	followsDormant bool
+	follower       atomic.Pointer[dormant.Follower] // set for such a watch, which has no buffer
 
 	buffer  atomic.Pointer[changeBuffer] // nil until the Raft worker attaches the watch
 	refusal atomic.Pointer[kv.Response]
@@ -44,7 +48,7 @@ type Watch struct {
 func (t *Table) Watch(req *kv.Request, wake func()) *Watch {
 	w := &Watch{
 		table: t, start: req.Key, end: req.End, previous: req.Value, at: req.Timestamp, wake: wake,
-		backup: req.Flags&kv.FlagBackup != 0,
+		backup: req.Flags&kv.FlagBackup != 0, followsDormant: req.Flags&kv.FlagDormant != 0,
 	}
 	if canary.On(canary.WatchResumesHigh) {
 		w.at++
@@ -59,15 +63,29 @@ func (t *Table) Watch(req *kv.Request, wake func()) *Watch {
 		w.refuse(t.versionError(req.Timestamp, err))
 		return w
 	}
-	r := t.find(req.Key)
-	if r == nil {
-		w.refuse(t.wrongRange(req.Key, req.End))
-		return w
-	}
-	if err := r.enqueue(multiraft.TaskFunc(func() { r.attach(w) }), 0); err != nil {
-		w.refuse(r.enqueueError(err))
-	}
+	t.routeWatch(w)
 	return w
+}
+
+func (t *Table) routeWatch(w *Watch) {
+	r, e := t.peek(w.start, false)
+	var refusal *kv.Response
+	switch {
+	case e != nil && w.followsDormant:
+		t.cfg.Scan(func() { t.watchDormant(w) })
+		return
+	case e != nil:
+		r, refusal = t.loadForRequest(e)
+	case r == nil:
+		refusal = t.wrongRange(w.start, w.end)
+	}
+	if r == nil {
+		w.refuse(refusal)
+	} else if !r.awaitLeader(func() { t.routeWatch(w) }) {
+		if err := r.enqueue(multiraft.TaskFunc(func() { r.attach(w) }), 0); err != nil {
+			w.refuse(r.enqueueError(err))
+		}
+	}
 }
 
 // refuse ends a watch that is not attached to a buffer.
@@ -134,6 +152,9 @@ func (r *Replica) redirectWatch(w *Watch) *kv.Response {
 	if s := r.state.Load(); !s.destroyed && s.desc.HoldsSpan(w.start, w.end) {
 		return r.notLeader(false)
 	}
+	if _, e := r.table.peek(w.start, false); e != nil && w.followsDormant {
+		return &kv.Response{Code: kv.CodeUnavailable} // it has gone to sleep; the route still holds
+	}
 	return r.table.wrongRange(w.start, w.end)
 }
 
@@ -145,6 +166,9 @@ func (w *Watch) holds(key []byte) bool {
 func (w *Watch) Stop() {
 	w.table.buffers.watches.Add(-1)
 	w.stopped.Store(true)
+	if f := w.follower.Load(); f != nil {
+		f.Stop()
+	}
 	if t := w.buffer.Load(); t != nil {
 		t.detach(w)
 	}
@@ -193,6 +217,9 @@ func (w *Watch) next(maxBytes int) *kv.Response {
 	}
 	t := w.buffer.Load()
 	if t == nil {
+		if w.follower.Load() != nil {
+			return w.nextDormant()
+		}
 		return nil
 	}
 	t.mu.Lock()
@@ -314,10 +341,16 @@ func (t *Table) Positions(watches []*Watch) (at []hlc.Timestamp, now hlc.Timesta
 		return nil, 0, err
 	}
 	at = make([]hlc.Timestamp, len(watches))
+	follows := false
 	for i, w := range watches {
 		if l := w.buffer.Load(); l != nil {
 			at[i] = l.position(w, now)
+		} else if f := w.follower.Load(); f != nil {
+			at[i], follows = w.dormantPosition(f, now), true
 		}
+	}
+	if follows {
+		t.dormancy.marks.Advance() // for the next call
 	}
 	return at, now, nil
 }

@@ -95,7 +95,7 @@ func (t *Table) startRecounts() {
 		if !ok {
 			return
 		}
-		r := t.replica(id)
+		r := t.loaded(id)
 		if r == nil {
 			continue
 		}
@@ -113,10 +113,14 @@ func (t *Table) startRecounts() {
 // published state.
 func (r *Replica) recount() {
 	t, s := r.table, r.state.Load()
+	if r.maint.recounting {
+		return
+	}
 	if !s.leads() || !s.data.Stats.Estimated() {
 		r.maint.recountQueued = false
 		return
 	}
+	r.maint.recounting = true
 	view, err := t.pinView()
 	if err != nil {
 		r.recounted(s, mvcc.Stats{}, err)
@@ -144,6 +148,6 @@ func (r *Replica) recounted(s *state, exact mvcc.Stats, err error) {
 			r.blind.reset()
 		})
 	}
-	r.maint.recountQueued = false
+	r.maint.recountQueued, r.maint.recounting = false, false
 	r.queueRecount(r.state.Load())
 }

@@ -38,6 +38,7 @@ const (
 	partsReleased = 1<<7 - 1
 	moreParts     = 1 << 7
 	firstExtended = 8
+	partSleep     = 1 << firstExtended
 )
 
 // Presence bits for the fields of a raftpb.Message. Protobuf distinguishes an absent field from
@@ -153,6 +154,9 @@ func messageParts(m *multiraft.Message) uint64 {
 	if m.Ask != 0 {
 		parts |= partAsk
 	}
+	if m.Sleep != nil {
+		parts |= partSleep
+	}
 	return parts
 }
 
@@ -183,6 +187,13 @@ func appendMessage(buf []byte, m *multiraft.Message, parts uint64) ([]byte, erro
 	}
 	if parts&partAsk != 0 {
 		buf = binary.AppendUvarint(buf, uint64(m.Ask))
+	}
+	if s := m.Sleep; parts&partSleep != 0 {
+		for _, v := range [...]uint64{
+			uint64(s.Index), uint64(s.GCDue), uint64(s.ExpiryDue), uint64(s.Idle),
+		} {
+			buf = binary.AppendUvarint(buf, v)
+		}
 	}
 	if parts&partRaft == 0 {
 		return buf, nil

@@ -20,6 +20,8 @@ const (
 	// FeatureEstimates means that the node's consistency checks accept estimated statistics, which
 	// blind puts cause (ranges/write_blind.go).
 	FeatureEstimates
+	// FeatureSleep allows multiraft.Message.Sleep. Without it, a notice is a plain departure.
+	FeatureSleep
 
 	featuresEnd // must be last
 )
@@ -32,6 +34,9 @@ func (f Features) Has(these Features) bool { return f&these == these }
 
 // parts returns the parts of a multiraft.Message that a node with these features can decode.
 func (f Features) parts() uint64 {
+	if f.Has(FeatureSleep) {
+		return partsReleased | partSleep
+	}
 	return partsReleased
 }
 

@@ -38,11 +38,16 @@ func (y *cacheYield) update(limit int64, cycle uint64, live int64) {
 }
 
 // MemorySizes holds the fields of Config that can change while a node runs.
-type MemorySizes struct{ CacheBytes, RowCacheBytes, EntryCacheBytes, ClientBytes int64 }
+type MemorySizes struct {
+	CacheBytes, RowCacheBytes, EntryCacheBytes, ClientBytes int64
+	MaxLoadedReplicas                                       int
+}
 
 // MemorySizes returns the sizes with which a node starts.
 func (c *Config) MemorySizes() MemorySizes {
-	return MemorySizes{c.CacheBytes, c.RowCacheBytes, c.EntryCacheBytes, c.ClientBytes}
+	return MemorySizes{
+		c.CacheBytes, c.RowCacheBytes, c.EntryCacheBytes, c.ClientBytes, c.MaxLoadedReplicas,
+	}
 }
 
 // resizeCaches applies Config.Resized and a cacheYield until ctx is done.
@@ -58,6 +63,7 @@ func (n *node) resizeCaches(ctx context.Context) error {
 			sizes = n.cfg.Resized()
 			n.memory.SetLimit(sizes.ClientBytes)
 			n.table.ResizeCaches(sizes.RowCacheBytes, sizes.ClientBytes)
+			n.maxLoaded.Store(int64(sizes.MaxLoadedReplicas))
 			n.store.ResizeEntryCache(sizes.EntryCacheBytes)
 			y = cacheYield{cache: min(sizes.CacheBytes, n.cfg.CacheBytes), cycle: y.cycle}
 		}

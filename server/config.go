@@ -111,6 +111,9 @@ type Config struct {
 	MaxValueBytes int   // defaults to kv.DefaultMaxValueBytes
 	CacheBytes    int64 // block cache
 	RowCacheBytes int64 // hot-row cache; 0 disables it
+	// MaxLoadedReplicas is how many replicas stay in memory before idle ranges sleep. A negative
+	// value means no limit.
+	MaxLoadedReplicas int
 	// EntryCacheBytes is the size of the Raft entry cache, and MemTableBytes that of a memtable.
 	EntryCacheBytes int64
 	MemTableBytes   int64
@@ -222,6 +225,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.DeadAfter, defaults.DeadAfter)
 	setDefault(&c.FoundAfter, defaults.BootstrapAfter)
 	setDefault(&c.MergeAfter, defaults.MergeAfter)
+	setDefault(&c.MaxLoadedReplicas, defaults.MaxLoadedReplicas)
 	setDefault(&c.MaxPeers, defaults.MaxPeers)
 	setDefault(&c.LoadSplitCPU, defaults.LoadSplitCPU)
 	setDefault(&c.LoadSplitOps, defaults.LoadSplitOps)

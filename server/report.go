@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/signal"
@@ -49,6 +50,7 @@ type reporter struct {
 
 	mu        sync.Mutex
 	dirty     map[ids.RangeID]*metapb.RangeFact // latest unsent report of each range
+	marks     map[ids.RangeID]dormant.Mark      // likewise; see markChanged
 	versions  versionRequests
 	eagerFrom time.Time // see expectNews
 
@@ -56,7 +58,9 @@ type reporter struct {
 	full      bool // the next report must cover all ranges
 	asked     bool // the driver is waiting for it, and requests no others meanwhile
 	parts     fullReport
-	draining  bool // as last reported
+	withMarks bool     // the next full report must list the dormant replicas too
+	toWake    []uint64 // see wakeRanges
+	draining  bool     // as last reported
 	usage     cpuUsage
 	lastSent  time.Time
 	protected []*metapb.ScanHold // from the driver
@@ -69,6 +73,7 @@ func newReporter(n *node) *reporter {
 	return &reporter{
 		n: n, wake: signal.New(),
 		dirty: map[ids.RangeID]*metapb.RangeFact{}, full: true,
+		marks: map[ids.RangeID]dormant.Mark{}, withMarks: true,
 		search:    search{lastReply: time.Now()},
 		protected: metapb.ScanHolds(nil, uint64(protect.Provisional)),
 	}
@@ -124,6 +129,9 @@ func fitting(reports []*metapb.RangeFact) int {
 type fullReport struct {
 	next uint32              // index of the next part
 	rest []*metapb.RangeFact // still to be sent; empty before part 0
+
+	withMarks bool
+	marksFrom []byte // the key of the next page of marks
 }
 
 // fill puts the next part in r. For the first part, it calls all to collect the range reports.
@@ -171,7 +179,7 @@ func (r *reporter) putBack(reports []*metapb.RangeFact) {
 func (r *reporter) due() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.dirty) > 0 || r.versions.needed != 0 || r.parts.next > 0 || r.asked ||
+	if len(r.dirty)+len(r.marks) > 0 || r.versions.needed != 0 || r.parts.next > 0 || r.asked ||
 		r.draining != r.n.draining.Load() {
 		return 0
 	}
@@ -232,6 +240,7 @@ func (r *reporter) round(ctx context.Context) error {
 		if !report.Full {
 			r.putBack(report.Facts)
 		}
+		r.putBackMarks(report)
 		r.parts.sent(report, false)
 		// keep the last protected timestamp: the scan that needs it may still be running
 		r.n.table.Protect(r.protected)
@@ -254,6 +263,7 @@ func (r *reporter) round(ctx context.Context) error {
 	r.parts.sent(report, true)
 	// A driver that missed part of a full report asks for another.
 	r.full, r.asked = report.More || reply.GetWantFull(), reply.GetWantFull() && !report.Full
+	r.withMarks = reply.GetWantMarks()
 	r.protected = metapb.ScanHolds(reply.GetHolds(), reply.GetHeldInstant())
 	r.n.table.Protect(r.protected)
 	if reply.BackupCheckpoint != nil {
@@ -272,6 +282,7 @@ func (r *reporter) round(ctx context.Context) error {
 	if r.n.setState(reply.Standing); r.n.isDecommissioned() {
 		return nil
 	}
+	r.wakeRanges(reply.GetWake())
 	for _, o := range reply.GetOrders() {
 		r.expectNews()
 		r.n.execute(o)
@@ -296,6 +307,7 @@ func (r *reporter) compose() *metapb.NodeReport {
 		CpuLoad:     r.usage.sample(time.Since(n.s.began), cpuTime()),
 		Beginnings:  n.s.startPositions(),
 		UnfitToLead: n.s.alarms.ShedsLeaders(), QueuesSnapshots: true,
+		Dormancy: n.table.Dormancy(),
 	}
 	report.HeldInstant = metapb.OldestScanHold(report.Holds)
 	r.takeVersionRequests(report)
@@ -303,10 +315,15 @@ func (r *reporter) compose() *metapb.NodeReport {
 		report.AccessVersion = &v
 	}
 	r.draining = report.Draining
-	if r.full {
-		r.parts.fill(report, r.takeAll)
-	} else {
+	if r.takeMarks(report); !r.full {
 		report.Facts = r.take()
+		return report
+	}
+	if r.parts.next == 0 {
+		r.parts.withMarks = r.withMarks
+	}
+	if r.parts.fill(report, r.takeAll); r.parts.withMarks {
+		r.parts.fillMarks(report, n.table.Marks)
 	}
 	return report
 }

@@ -31,7 +31,7 @@ func (n *node) localStatus() *adminpb.StatusReply {
 			UptimeSeconds: time.Since(n.s.began).Seconds(), Standing: n.state(),
 			DiskStalled:  n.store.SyncStalled(diskStall),
 			SyncSeconds:  n.syncTime.load().Seconds(),
-			AwakeSeconds: n.Awake().Seconds(),
+			AwakeSeconds: n.Awake().Seconds(), Dormancy: n.table.Dormancy(),
 		}},
 	}
 	if err := n.reporter.rollout.Err(); err != nil {

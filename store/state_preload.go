@@ -9,6 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/store/keys"
@@ -29,6 +30,8 @@ type Stored struct {
 	// Replica is nil if there is no initialized replica: only a tombstone, or the Raft state of a
 	// replica that is waiting for its snapshot.
 	Replica *ReplicaState
+	// Mark is the mark of a dormant replica. Replica is then nil, and the log is not cached.
+	Mark dormant.Mark
 }
 
 // Preload scans the store once and calls the callback for every range with stored records, in range
@@ -48,21 +51,27 @@ func (s *Store) Preload(each func(Stored) error) (err error) {
 			err = fmt.Errorf("load the ranges of store %q: %w", s.o.Dir, err)
 		}
 	}()
+	var p preload
 	for ok := it.First(); ok; {
 		r, _, valid := keys.DecodeRange(it.Key())
 		if !valid {
 			return fmt.Errorf("key %x is malformed", it.Key())
 		}
-		p := preload{g: &GroupLog{s: s, id: r}}
+		p = preload{id: r, descriptor: p.descriptor[:0], applied: p.applied[:0]}
 		if err := p.readReplica(it); err != nil {
 			return fmt.Errorf("%v: %w", r, err)
 		}
-		// An unreadable log is not cached. Group reads it again and returns the error, so only that
-		// group is affected.
-		if p.readLog(it) == nil && p.replica != nil {
+		if p.mark != "" {
+			s.releaseReplayed(r)
+			for _, here := p.here(it); here; _, here = p.here(it) {
+				it.Next() // a few steps are cheaper than a seek
+			}
+		} else if p.g = (&GroupLog{s: s, id: r}); p.readLog(it) == nil && p.replica != nil {
+			// An unreadable log is not cached. Group reads it again and returns the error, so only
+			// that group is affected.
 			s.preloaded.put(p.g)
 		}
-		if err := each(Stored{r, p.tombstone, p.divergence, p.replica}); err != nil {
+		if err := each(Stored{r, p.tombstone, p.divergence, p.replica, p.mark}); err != nil {
 			return err
 		}
 		ok = p.next(it)
@@ -72,6 +81,11 @@ func (s *Store) Preload(each func(Stored) error) (err error) {
 
 // preload collects the records of one range.
 type preload struct {
+	id ids.RangeID
+	// These records are decoded only if no mark follows them.
+	descriptor, applied []byte
+
+	mark       dormant.Mark
 	tombstone  ids.ReplicaID
 	divergence *metapb.Contest
 	replica    *ReplicaState
@@ -85,13 +99,13 @@ func (p *preload) here(it *pebble.Iterator) (sub byte, ok bool) {
 		return 0, false
 	}
 	r, sub, ok := keys.DecodeRange(it.Key())
-	return sub, ok && r == p.g.id
+	return sub, ok && r == p.id
 }
 
 // next moves the iterator to the next range from anywhere in this one.
 func (p *preload) next(it *pebble.Iterator) bool {
 	if _, here := p.here(it); here || !it.Valid() && it.Error() != nil {
-		return it.SeekGE(keys.Range(p.g.id, keys.RangeOwnEnd))
+		return it.SeekGE(keys.Range(p.id, keys.RangeOwnEnd))
 	}
 	return it.Valid()
 }
@@ -111,10 +125,28 @@ func (p *preload) readReplica(it *pebble.Iterator) error {
 	if err := it.Error(); err != nil {
 		return err
 	}
-	if p.replica != nil && p.replica.Applied == nil {
+	if p.mark != "" && !p.isRemoved() && p.divergence == nil || len(p.descriptor) == 0 {
+		return nil
+	}
+	return p.decode()
+}
+
+// isRemoved reports whether the tombstone covers the replica, whose deletion was then interrupted.
+func (p *preload) isRemoved() bool {
+	self, _ := binary.Uvarint(p.descriptor)
+	return ids.ReplicaID(self) < p.tombstone
+}
+
+// decode decodes the records of a replica that must be loaded.
+func (p *preload) decode() (err error) {
+	p.mark = ""
+	if p.replica, err = decodeDescriptor(p.descriptor); err != nil {
+		return err
+	}
+	if len(p.applied) == 0 {
 		return fmt.Errorf("descriptor has no applied state")
 	}
-	return nil
+	return p.replica.takeApplied(p.applied)
 }
 
 // readLog reads the Raft state and attaches the entries found in the journal.
@@ -145,10 +177,14 @@ func (p *preload) take(sub byte, v []byte) (err error) {
 	case keys.RangeTombstone:
 		p.tombstone, err = decodeTombstone(v)
 	case keys.RangeDescriptor:
-		p.replica, err = decodeDescriptor(v)
+		if p.descriptor = append(p.descriptor, v...); len(v) == 0 {
+			err = fmt.Errorf("descriptor record is damaged")
+		}
 	case keys.RangeApplied:
-		if p.replica != nil {
-			err = p.replica.takeApplied(v)
+		p.applied = append(p.applied, v...)
+	case keys.RangeMark:
+		if p.mark, err = dormant.Parse(v); err == nil && p.mark.Header().Range != p.id {
+			err = fmt.Errorf("its mark belongs to %v", p.mark.Header().Range)
 		}
 	case keys.RangeDivergence:
 		p.divergence = new(metapb.Contest)

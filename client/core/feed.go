@@ -287,19 +287,22 @@ func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
 }
 
 // join merges adjacent segments that are in the same range and at the same version, as happens
-// after a range merge. Otherwise a long-lived watch would gain a segment with every split and never
+// after a range merge, and those of dormant ranges. Otherwise a long-lived watch would gain a segment with every split and never
 // lose one.
 func (c *Core) join(now time.Duration, w *Watch) {
 	kept := w.segments[:1]
 	var grown []*segment
 	for _, q := range w.segments[1:] {
 		p := kept[len(kept)-1]
-		if p.at != q.at || p.feed != q.feed || !p.idle() || !q.idle() || !c.sameRange(p, q) {
+		together := p.idle() && q.idle() &&
+			(p.at == q.at && p.feed == q.feed && c.sameRange(p, q) || c.joinsDormant(p, q))
+		if !together {
 			kept = append(kept, q)
 			continue
 		}
 		c.unsubscribe(q, true)
-		p.end = q.end
+		p.end, p.at, p.ranges = q.end, min(p.at, q.at), p.ranges+q.ranges
+		p.changed = max(p.changed, q.changed)
 		if len(grown) == 0 || grown[len(grown)-1] != p {
 			grown = append(grown, p)
 		}

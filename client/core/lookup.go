@@ -136,7 +136,9 @@ func (c *Core) LookupDone(
 		if !c.healthy(now, leader) {
 			leader = 0
 		}
-		c.cache.merge(info.GetDescriptor_(), leader)
+		if d := info.GetDescriptor_(); c.cache.merge(d, leader) && info.GetDormant() {
+			c.cache.find(d.GetStart(), false).dormant = true
+		}
 	}
 	// The reply may be older than the cached descriptor. In that case, retry with the cached one
 	// even though it was suspect.

@@ -28,6 +28,7 @@ type entry struct {
 	leader    ids.NodeID // last known leader, or 0
 	gate      *gate      // non-nil while requests wait for a leader
 	suspect   bool       // a response showed the entry to be stale: look it up before the next use
+	dormant   bool       // a hint for watches; see watch_dormant.go
 	emptyFrom []byte     // the last scan found no keys from here to the end; nil if unknown
 	outage    *outage    // set while the range seems to have no leader; see shedLost
 }

@@ -121,7 +121,7 @@ const (
 	progressEvery = 5 * time.Second
 )
 
-// segment is the part of a watch that lies in one range.
+// segment is the part of a watch that lies in one range, or in adjacent dormant ranges.
 type segment struct {
 	alarm      // the end of a backoff
 	watch      *Watch
@@ -137,6 +137,11 @@ type segment struct {
 	bytes  int  // size of held
 	joined bool // the node has confirmed the subscription
 	inside bool // when the segment was last routed, its range began before it
+
+	// See watch_dormant.go.
+	ranges  int           // how many ranges the subscription spans, at most
+	dormant bool          // dormant replicas serve the subscription
+	changed hlc.Timestamp // the version of the last change that has arrived
 
 	call    *Call         // the leader search in progress
 	misses  int           // consecutive failed subscriptions
@@ -232,11 +237,12 @@ func (c *Core) route(now time.Duration, p *segment) {
 			return
 		}
 		c.unsubscribe(p, true)
-		if bytes.Compare(e.end(), p.end) >= 0 {
+		end := c.reach(p, e)
+		if bytes.Compare(end, p.end) >= 0 {
 			c.subscribe(now, p, e.leader)
 			return
 		}
-		rest := c.splitSegment(p, e.end())
+		rest := c.splitSegment(p, end)
 		c.subscribe(now, p, e.leader)
 		p = rest
 	}
@@ -245,7 +251,7 @@ func (c *Core) route(now time.Duration, p *segment) {
 // splitSegment ends an unsubscribed segment at a key, and returns a new one for the rest.
 func (c *Core) splitSegment(p *segment, at []byte) *segment {
 	rest := c.newSegment(p.watch, at, p.end, p.at)
-	p.end = at
+	p.end, rest.changed = at, p.changed
 	i, _ := slices.BinarySearchFunc(p.watch.segments, p.start,
 		func(q *segment, key []byte) int { return bytes.Compare(q.start, key) })
 	p.watch.segments = slices.Insert(p.watch.segments, i+1, rest)
@@ -289,7 +295,7 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 // subscribe starts watching a segment at node n.
 func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 	c.nextID++
-	p.id, p.feed, p.joined = c.nextID, c.feed(n), false
+	p.id, p.feed, p.joined, p.dormant = c.nextID, c.feed(n), false, false
 	p.feed.segments[p.id], p.feed.sorted = p, nil
 	if p.watch.Prompt {
 		p.feed.prompt++
@@ -300,7 +306,7 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 		p.window = minSegmentWindow // the number of segments is not known yet
 	}
 	room := max(p.window-p.bytes, 1) // buffered changes count against the window
-	flags := uint8(kv.FlagParts)
+	flags := uint8(kv.FlagParts | kv.FlagDormant)
 	if p.watch.After == 0 && p.watch.takenAt == 0 {
 		flags |= kv.FlagNewWatch
 	}

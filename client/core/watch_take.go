@@ -43,7 +43,7 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 			p.held = append(p.held, changes...)
 		}
 		if n := len(p.held); n > 0 {
-			p.watch.next = min(p.watch.next, p.held[0].Version)
+			p.watch.next, p.changed = min(p.watch.next, p.held[0].Version), p.held[n-1].Version
 			// Placement's records can wait for a regular poll. The agent's own record is one of
 			// them, and its renewals must not cause polls of an idle cluster.
 			if last := &p.held[n-1]; !p.watch.Backup || last.Key[0] != kv.SystemPrefix {
@@ -53,6 +53,7 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 		p.at = r.Timestamp
 	}
 	if r.Code == kv.CodeOK {
+		c.noteDormancy(p, r)
 		p.joined, p.misses, p.since = true, 0, 0
 		c.shed(now, p.watch)
 		return
@@ -61,6 +62,9 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 	c.unsubscribe(p, false)
 	c.learn(now, r)
 	e := c.cache.find(p.start, false)
+	if c.splitAtAwake(now, p, r) {
+		return
+	}
 	switch r.Code {
 	case kv.CodeNotLeader:
 		if e != nil && e.leader == from {

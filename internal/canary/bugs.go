@@ -308,5 +308,6 @@ func Bugs() []Bug {
 		TxnBatchPassesAbort, TxnLostUpdate, TxnAbortsStaged, TxnRecoversPartial, TxnStagedLate,
 		TxnStagedReleased, TxnStagesPieces, TxnResolvesListed, TxnAddsToStale,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
-	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs(), scanBugs(), ModeBugs(), SiteBugs())...)
+	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs(), scanBugs(), ModeBugs(), SiteBugs(),
+		DormancyBugs())...)
 }

@@ -23,6 +23,12 @@ const (
 	MergeShare = 4
 	MergeBelow = RangeSize / MergeShare
 
+	// LoadedReplicaBytes is about what an idle replica takes in memory. By default, loaded replicas
+	// get 1/LoadedShare of a node's memory, which is taken to be 8 GiB if it is unknown.
+	LoadedReplicaBytes = 15 << 10
+	LoadedShare        = 10
+	MaxLoadedReplicas  = 8 << 30 / LoadedShare / LoadedReplicaBytes
+
 	CacheBytes      = 256 << 20 // block cache
 	RowCacheBytes   = 64 << 20
 	EntryCacheBytes = 64 << 20  // Raft log entries

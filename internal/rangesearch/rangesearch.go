@@ -49,6 +49,7 @@ func (s *Search) Add(info *adminpb.RangeInfo) {
 			Descriptor_: d, LeaderNode: info.GetLeaderNode(), Term: info.GetTerm(),
 			Stats: info.GetStats(), CpuMicrosPerSecond: info.GetCpuMicrosPerSecond(),
 			ReadsPerSecond: info.GetReadsPerSecond(), WritesPerSecond: info.GetWritesPerSecond(),
+			Dormant: info.GetDormant(),
 		})
 	}
 }

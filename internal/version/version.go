@@ -81,9 +81,12 @@ const (
 	Modes = SingleUseIDs
 	// Quotas adds the quotas of key prefixes, which an older node would not enforce.
 	Quotas Cluster = 12
+	// Dormancy adds the marks of dormant replicas (package dormant). An older node would keep a
+	// mark while its replica moves on, and an older driver would take the range for leaderless.
+	Dormancy Cluster = 13
 	// Newest is the highest version that this binary supports. Raise it only for a new format,
 	// because doing so locks out older binaries.
-	Newest = Quotas
+	Newest = Dormancy
 )
 
 // OldestRelease returns the oldest release that opens a data directory at version c, or "" if c is
@@ -101,6 +104,8 @@ func (c Cluster) OldestRelease() string {
 		return "v0.5.0"
 	case c <= Quotas:
 		return "v0.6.0"
+	case c <= Dormancy:
+		return "v0.7.0"
 	}
 	return ""
 }

@@ -951,8 +951,11 @@ type NodeStatus struct {
 	AwakeSeconds float64  `protobuf:"fixed64,22,opt,name=awake_seconds,json=awakeSeconds,proto3" json:"awake_seconds,omitempty"`
 	Alarms       []*Alarm `protobuf:"bytes,23,rep,name=alarms,proto3" json:"alarms,omitempty"` // only if the node responded
 	// What a rolling restart must still wait for after this node's start, in its own status.
-	RolloutWait   string  `protobuf:"bytes,24,opt,name=rollout_wait,json=rolloutWait,proto3" json:"rollout_wait,omitempty"`
-	SyncSeconds   float64 `protobuf:"fixed64,30,opt,name=sync_seconds,json=syncSeconds,proto3" json:"sync_seconds,omitempty"` // typical recent disk sync time, in its own status; 0: unknown
+	RolloutWait string           `protobuf:"bytes,24,opt,name=rollout_wait,json=rolloutWait,proto3" json:"rollout_wait,omitempty"`
+	SyncSeconds float64          `protobuf:"fixed64,30,opt,name=sync_seconds,json=syncSeconds,proto3" json:"sync_seconds,omitempty"` // typical recent disk sync time, in its own status; 0: unknown
+	Dormancy    *metapb.Dormancy `protobuf:"bytes,31,opt,name=dormancy,proto3" json:"dormancy,omitempty"`                            // absent for a node of release 0.6.0 or earlier
+	// Its replicas of dormant ranges that are not known to be up to date.
+	Unconfirmed   uint32 `protobuf:"varint,32,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1162,6 +1165,20 @@ func (x *NodeStatus) GetSyncSeconds() float64 {
 	return 0
 }
 
+func (x *NodeStatus) GetDormancy() *metapb.Dormancy {
+	if x != nil {
+		return x.Dormancy
+	}
+	return nil
+}
+
+func (x *NodeStatus) GetUnconfirmed() uint32 {
+	if x != nil {
+		return x.Unconfirmed
+	}
+	return 0
+}
+
 // Alarm is a condition that a node has detected in itself.
 type Alarm struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1282,8 +1299,11 @@ type StatusReply struct {
 	Movements      []*Movement       `protobuf:"bytes,32,rep,name=movements,proto3" json:"movements,omitempty"`                              // those in progress
 	HeldHistory    []*HeldHistory    `protobuf:"bytes,33,rep,name=held_history,json=heldHistory,proto3" json:"held_history,omitempty"`       // by long scans
 	NearlyFull     []*PrefixUsage    `protobuf:"bytes,34,rep,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"`          // the prefixes that have reached 80% of their quota
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The ranges that have no leader because they are idle, and can elect one. The other dormant
+	// ranges count as leaderless.
+	Dormant       uint64 `protobuf:"varint,35,opt,name=dormant,proto3" json:"dormant,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusReply) Reset() {
@@ -1482,6 +1502,13 @@ func (x *StatusReply) GetNearlyFull() []*PrefixUsage {
 		return x.NearlyFull
 	}
 	return nil
+}
+
+func (x *StatusReply) GetDormant() uint64 {
+	if x != nil {
+		return x.Dormant
+	}
+	return 0
 }
 
 // HeldHistory describes a flotilla.meta.ScanHold.
@@ -1762,8 +1789,11 @@ type RangeInfo struct {
 	CpuMicrosPerSecond uint64                  `protobuf:"varint,5,opt,name=cpu_micros_per_second,json=cpuMicrosPerSecond,proto3" json:"cpu_micros_per_second,omitempty"`
 	WritesPerSecond    float64                 `protobuf:"fixed64,6,opt,name=writes_per_second,json=writesPerSecond,proto3" json:"writes_per_second,omitempty"`
 	ReadsPerSecond     float64                 `protobuf:"fixed64,7,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The range has no leader until it is used. leader_node is then the node that should get the next
+	// request, or 0 if the range cannot elect a leader.
+	Dormant       bool `protobuf:"varint,8,opt,name=dormant,proto3" json:"dormant,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangeInfo) Reset() {
@@ -1845,6 +1875,13 @@ func (x *RangeInfo) GetReadsPerSecond() float64 {
 	return 0
 }
 
+func (x *RangeInfo) GetDormant() bool {
+	if x != nil {
+		return x.Dormant
+	}
+	return false
+}
+
 type LookupReply struct {
 	state         protoimpl.MessageState   `protogen:"open.v1"`
 	Ranges        []*RangeInfo             `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
@@ -1904,7 +1941,10 @@ type ListRangesRequest struct {
 	NoWait bool                   `protobuf:"varint,3,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"` // answer even if a new placement driver still lacks some reports
 	// If set, the reply has only the first matches, in the search's order, and a tally. A driver of
 	// release 0.6.0 or earlier ignores it, and sends no tally.
-	Search        *RangeSearch `protobuf:"bytes,4,opt,name=search,proto3" json:"search,omitempty"`
+	Search *RangeSearch `protobuf:"bytes,4,opt,name=search,proto3" json:"search,omitempty"`
+	// Of the dormant ranges that have the same replicas in the same state, list only one. The reply
+	// then has folded, unless the driver runs release 0.6.0 or earlier.
+	FoldDormant   bool `protobuf:"varint,5,opt,name=fold_dormant,json=foldDormant,proto3" json:"fold_dormant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1967,10 +2007,18 @@ func (x *ListRangesRequest) GetSearch() *RangeSearch {
 	return nil
 }
 
+func (x *ListRangesRequest) GetFoldDormant() bool {
+	if x != nil {
+		return x.FoldDormant
+	}
+	return false
+}
+
 type ListRangesReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        []*RangeInfo           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	Tally         *RangeTally            `protobuf:"bytes,2,opt,name=tally,proto3" json:"tally,omitempty"`
+	Folded        *FoldedRanges          `protobuf:"bytes,3,opt,name=folded,proto3" json:"folded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2019,6 +2067,66 @@ func (x *ListRangesReply) GetTally() *RangeTally {
 	return nil
 }
 
+func (x *ListRangesReply) GetFolded() *FoldedRanges {
+	if x != nil {
+		return x.Folded
+	}
+	return nil
+}
+
+// FoldedRanges describes the span that a reply covers, including the ranges that it omits.
+type FoldedRanges struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	End           []byte                 `protobuf:"bytes,1,opt,name=end,proto3" json:"end,omitempty"`  // where the next page starts; empty if no range is known
+	Gap           bool                   `protobuf:"varint,2,opt,name=gap,proto3" json:"gap,omitempty"` // some of its keys belong to no known range
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoldedRanges) Reset() {
+	*x = FoldedRanges{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoldedRanges) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoldedRanges) ProtoMessage() {}
+
+func (x *FoldedRanges) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoldedRanges.ProtoReflect.Descriptor instead.
+func (*FoldedRanges) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *FoldedRanges) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *FoldedRanges) GetGap() bool {
+	if x != nil {
+		return x.Gap
+	}
+	return false
+}
+
 // RangeSearch selects and orders ranges. A range must pass every filter that is set.
 type RangeSearch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2040,7 +2148,7 @@ type RangeSearch struct {
 
 func (x *RangeSearch) Reset() {
 	*x = RangeSearch{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2052,7 +2160,7 @@ func (x *RangeSearch) String() string {
 func (*RangeSearch) ProtoMessage() {}
 
 func (x *RangeSearch) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2065,7 +2173,7 @@ func (x *RangeSearch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSearch.ProtoReflect.Descriptor instead.
 func (*RangeSearch) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RangeSearch) GetLimit() uint64 {
@@ -2145,7 +2253,7 @@ type RangeTally struct {
 
 func (x *RangeTally) Reset() {
 	*x = RangeTally{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2157,7 +2265,7 @@ func (x *RangeTally) String() string {
 func (*RangeTally) ProtoMessage() {}
 
 func (x *RangeTally) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2170,7 +2278,7 @@ func (x *RangeTally) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeTally.ProtoReflect.Descriptor instead.
 func (*RangeTally) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RangeTally) GetMatched() uint64 {
@@ -2220,7 +2328,7 @@ type ReplicaSetCount struct {
 
 func (x *ReplicaSetCount) Reset() {
 	*x = ReplicaSetCount{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2232,7 +2340,7 @@ func (x *ReplicaSetCount) String() string {
 func (*ReplicaSetCount) ProtoMessage() {}
 
 func (x *ReplicaSetCount) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2245,7 +2353,7 @@ func (x *ReplicaSetCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaSetCount.ProtoReflect.Descriptor instead.
 func (*ReplicaSetCount) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReplicaSetCount) GetReplicas() []*metapb.Replica {
@@ -2280,7 +2388,7 @@ type ShowRangeRequest struct {
 
 func (x *ShowRangeRequest) Reset() {
 	*x = ShowRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2292,7 +2400,7 @@ func (x *ShowRangeRequest) String() string {
 func (*ShowRangeRequest) ProtoMessage() {}
 
 func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2305,7 +2413,7 @@ func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeRequest.ProtoReflect.Descriptor instead.
 func (*ShowRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShowRangeRequest) GetRangeId() uint64 {
@@ -2349,7 +2457,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2361,7 +2469,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2374,7 +2482,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReplicaInfo) GetNodeId() uint64 {
@@ -2471,7 +2579,7 @@ type ShowRangeReply struct {
 
 func (x *ShowRangeReply) Reset() {
 	*x = ShowRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2483,7 +2591,7 @@ func (x *ShowRangeReply) String() string {
 func (*ShowRangeReply) ProtoMessage() {}
 
 func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2496,7 +2604,7 @@ func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeReply.ProtoReflect.Descriptor instead.
 func (*ShowRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShowRangeReply) GetRange() *RangeInfo {
@@ -2526,7 +2634,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2538,7 +2646,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2551,7 +2659,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SplitRangeRequest) GetRangeId() uint64 {
@@ -2585,7 +2693,7 @@ type SplitRangeReply struct {
 
 func (x *SplitRangeReply) Reset() {
 	*x = SplitRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2597,7 +2705,7 @@ func (x *SplitRangeReply) String() string {
 func (*SplitRangeReply) ProtoMessage() {}
 
 func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2610,7 +2718,7 @@ func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeReply.ProtoReflect.Descriptor instead.
 func (*SplitRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SplitRangeReply) GetLeft() *metapb.RangeDescriptor {
@@ -2637,7 +2745,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2649,7 +2757,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2662,7 +2770,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2688,7 +2796,7 @@ type TransferLeaderReply struct {
 
 func (x *TransferLeaderReply) Reset() {
 	*x = TransferLeaderReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +2808,7 @@ func (x *TransferLeaderReply) String() string {
 func (*TransferLeaderReply) ProtoMessage() {}
 
 func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +2821,7 @@ func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderReply.ProtoReflect.Descriptor instead.
 func (*TransferLeaderReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *TransferLeaderReply) GetLeaderNode() uint64 {
@@ -2734,7 +2842,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2746,7 +2854,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2759,7 +2867,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *JoinRequest) GetNode() *metapb.NodeDescriptor {
@@ -2803,7 +2911,7 @@ type JoinReply struct {
 
 func (x *JoinReply) Reset() {
 	*x = JoinReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2923,7 @@ func (x *JoinReply) String() string {
 func (*JoinReply) ProtoMessage() {}
 
 func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2936,7 @@ func (x *JoinReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
 func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *JoinReply) GetClusterId() uint64 {
@@ -2905,7 +3013,7 @@ type TimeRequest struct {
 
 func (x *TimeRequest) Reset() {
 	*x = TimeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2917,7 +3025,7 @@ func (x *TimeRequest) String() string {
 func (*TimeRequest) ProtoMessage() {}
 
 func (x *TimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2930,7 +3038,7 @@ func (x *TimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRequest.ProtoReflect.Descriptor instead.
 func (*TimeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TimeRequest) GetClusterId() uint64 {
@@ -2974,7 +3082,7 @@ type TimeReply struct {
 
 func (x *TimeReply) Reset() {
 	*x = TimeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3094,7 @@ func (x *TimeReply) String() string {
 func (*TimeReply) ProtoMessage() {}
 
 func (x *TimeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3107,7 @@ func (x *TimeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeReply.ProtoReflect.Descriptor instead.
 func (*TimeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TimeReply) GetClusterId() uint64 {
@@ -3096,7 +3204,7 @@ type AllocateRangeIDsRequest struct {
 
 func (x *AllocateRangeIDsRequest) Reset() {
 	*x = AllocateRangeIDsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3108,7 +3216,7 @@ func (x *AllocateRangeIDsRequest) String() string {
 func (*AllocateRangeIDsRequest) ProtoMessage() {}
 
 func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3121,7 +3229,7 @@ func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsRequest.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *AllocateRangeIDsRequest) GetNodeId() uint64 {
@@ -3149,7 +3257,7 @@ type AllocateRangeIDsReply struct {
 
 func (x *AllocateRangeIDsReply) Reset() {
 	*x = AllocateRangeIDsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3161,7 +3269,7 @@ func (x *AllocateRangeIDsReply) String() string {
 func (*AllocateRangeIDsReply) ProtoMessage() {}
 
 func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3174,7 +3282,7 @@ func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsReply.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AllocateRangeIDsReply) GetFirst() uint64 {
@@ -3213,7 +3321,7 @@ type SetStandingRequest struct {
 
 func (x *SetStandingRequest) Reset() {
 	*x = SetStandingRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3225,7 +3333,7 @@ func (x *SetStandingRequest) String() string {
 func (*SetStandingRequest) ProtoMessage() {}
 
 func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3238,7 +3346,7 @@ func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetStandingRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SetStandingRequest) GetNodeId() uint64 {
@@ -3279,7 +3387,7 @@ type SetStandingReply struct {
 
 func (x *SetStandingReply) Reset() {
 	*x = SetStandingReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3291,7 +3399,7 @@ func (x *SetStandingReply) String() string {
 func (*SetStandingReply) ProtoMessage() {}
 
 func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3304,7 +3412,7 @@ func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingReply.ProtoReflect.Descriptor instead.
 func (*SetStandingReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SetStandingReply) GetNode() *NodeProgress {
@@ -3329,7 +3437,7 @@ type NodesRequest struct {
 
 func (x *NodesRequest) Reset() {
 	*x = NodesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3341,7 +3449,7 @@ func (x *NodesRequest) String() string {
 func (*NodesRequest) ProtoMessage() {}
 
 func (x *NodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3354,7 +3462,7 @@ func (x *NodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesRequest.ProtoReflect.Descriptor instead.
 func (*NodesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
 }
 
 // NodeProgress is the placement driver's view of a node, and what must still move off it.
@@ -3379,7 +3487,7 @@ type NodeProgress struct {
 
 func (x *NodeProgress) Reset() {
 	*x = NodeProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3391,7 +3499,7 @@ func (x *NodeProgress) String() string {
 func (*NodeProgress) ProtoMessage() {}
 
 func (x *NodeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3404,7 +3512,7 @@ func (x *NodeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeProgress.ProtoReflect.Descriptor instead.
 func (*NodeProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *NodeProgress) GetStatus() *NodeStatus {
@@ -3486,7 +3594,7 @@ type NodesReply struct {
 
 func (x *NodesReply) Reset() {
 	*x = NodesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3498,7 +3606,7 @@ func (x *NodesReply) String() string {
 func (*NodesReply) ProtoMessage() {}
 
 func (x *NodesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3511,7 +3619,7 @@ func (x *NodesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesReply.ProtoReflect.Descriptor instead.
 func (*NodesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *NodesReply) GetNodes() []*NodeProgress {
@@ -3537,7 +3645,7 @@ type OperateRequest struct {
 
 func (x *OperateRequest) Reset() {
 	*x = OperateRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3549,7 +3657,7 @@ func (x *OperateRequest) String() string {
 func (*OperateRequest) ProtoMessage() {}
 
 func (x *OperateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3562,7 +3670,7 @@ func (x *OperateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateRequest.ProtoReflect.Descriptor instead.
 func (*OperateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *OperateRequest) GetRangeId() uint64 {
@@ -3653,7 +3761,7 @@ type MergeWith struct {
 
 func (x *MergeWith) Reset() {
 	*x = MergeWith{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3665,7 +3773,7 @@ func (x *MergeWith) String() string {
 func (*MergeWith) ProtoMessage() {}
 
 func (x *MergeWith) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3678,7 +3786,7 @@ func (x *MergeWith) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeWith.ProtoReflect.Descriptor instead.
 func (*MergeWith) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *MergeWith) GetRightId() uint64 {
@@ -3698,7 +3806,7 @@ type Relocate struct {
 
 func (x *Relocate) Reset() {
 	*x = Relocate{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3710,7 +3818,7 @@ func (x *Relocate) String() string {
 func (*Relocate) ProtoMessage() {}
 
 func (x *Relocate) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3723,7 +3831,7 @@ func (x *Relocate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Relocate.ProtoReflect.Descriptor instead.
 func (*Relocate) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Relocate) GetNodes() []uint64 {
@@ -3744,7 +3852,7 @@ type Scatter struct {
 
 func (x *Scatter) Reset() {
 	*x = Scatter{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3756,7 +3864,7 @@ func (x *Scatter) String() string {
 func (*Scatter) ProtoMessage() {}
 
 func (x *Scatter) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3769,7 +3877,7 @@ func (x *Scatter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scatter.ProtoReflect.Descriptor instead.
 func (*Scatter) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Scatter) GetStart() []byte {
@@ -3795,7 +3903,7 @@ type TransferTo struct {
 
 func (x *TransferTo) Reset() {
 	*x = TransferTo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3807,7 +3915,7 @@ func (x *TransferTo) String() string {
 func (*TransferTo) ProtoMessage() {}
 
 func (x *TransferTo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3820,7 +3928,7 @@ func (x *TransferTo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferTo.ProtoReflect.Descriptor instead.
 func (*TransferTo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TransferTo) GetNodeId() uint64 {
@@ -3844,7 +3952,7 @@ type OperateReply struct {
 
 func (x *OperateReply) Reset() {
 	*x = OperateReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3856,7 +3964,7 @@ func (x *OperateReply) String() string {
 func (*OperateReply) ProtoMessage() {}
 
 func (x *OperateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3869,7 +3977,7 @@ func (x *OperateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateReply.ProtoReflect.Descriptor instead.
 func (*OperateReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *OperateReply) GetOperators() []*Operator {
@@ -3919,7 +4027,7 @@ type ScatterProgress struct {
 
 func (x *ScatterProgress) Reset() {
 	*x = ScatterProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3931,7 +4039,7 @@ func (x *ScatterProgress) String() string {
 func (*ScatterProgress) ProtoMessage() {}
 
 func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3944,7 +4052,7 @@ func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScatterProgress.ProtoReflect.Descriptor instead.
 func (*ScatterProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ScatterProgress) GetId() uint64 {
@@ -4036,7 +4144,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4048,7 +4156,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4061,7 +4169,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -4146,7 +4254,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4158,7 +4266,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4171,7 +4279,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *OperatorsRequest) GetHistory() bool {
@@ -4214,7 +4322,7 @@ type OperatorsReply struct {
 
 func (x *OperatorsReply) Reset() {
 	*x = OperatorsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4226,7 +4334,7 @@ func (x *OperatorsReply) String() string {
 func (*OperatorsReply) ProtoMessage() {}
 
 func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4239,7 +4347,7 @@ func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsReply.ProtoReflect.Descriptor instead.
 func (*OperatorsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *OperatorsReply) GetOperators() []*Operator {
@@ -4280,7 +4388,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4292,7 +4400,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4305,7 +4413,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ExplainRequest) GetRangeId() uint64 {
@@ -4332,7 +4440,7 @@ type ExplainReply struct {
 
 func (x *ExplainReply) Reset() {
 	*x = ExplainReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4344,7 +4452,7 @@ func (x *ExplainReply) String() string {
 func (*ExplainReply) ProtoMessage() {}
 
 func (x *ExplainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4357,7 +4465,7 @@ func (x *ExplainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainReply.ProtoReflect.Descriptor instead.
 func (*ExplainReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ExplainReply) GetRange() *RangeInfo {
@@ -4384,7 +4492,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4396,7 +4504,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4409,7 +4517,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *PauseRequest) GetPaused() bool {
@@ -4435,7 +4543,7 @@ type PauseReply struct {
 
 func (x *PauseReply) Reset() {
 	*x = PauseReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4447,7 +4555,7 @@ func (x *PauseReply) String() string {
 func (*PauseReply) ProtoMessage() {}
 
 func (x *PauseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4460,7 +4568,7 @@ func (x *PauseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseReply.ProtoReflect.Descriptor instead.
 func (*PauseReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PauseReply) GetSettings() *metapb.PlacementSettings {
@@ -4478,7 +4586,7 @@ type GetRulesRequest struct {
 
 func (x *GetRulesRequest) Reset() {
 	*x = GetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4490,7 +4598,7 @@ func (x *GetRulesRequest) String() string {
 func (*GetRulesRequest) ProtoMessage() {}
 
 func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4503,7 +4611,7 @@ func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesRequest.ProtoReflect.Descriptor instead.
 func (*GetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
 }
 
 type GetRulesReply struct {
@@ -4515,7 +4623,7 @@ type GetRulesReply struct {
 
 func (x *GetRulesReply) Reset() {
 	*x = GetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4527,7 +4635,7 @@ func (x *GetRulesReply) String() string {
 func (*GetRulesReply) ProtoMessage() {}
 
 func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4540,7 +4648,7 @@ func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesReply.ProtoReflect.Descriptor instead.
 func (*GetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *GetRulesReply) GetRules() *metapb.RuleSet {
@@ -4560,7 +4668,7 @@ type SetRulesRequest struct {
 
 func (x *SetRulesRequest) Reset() {
 	*x = SetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4572,7 +4680,7 @@ func (x *SetRulesRequest) String() string {
 func (*SetRulesRequest) ProtoMessage() {}
 
 func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4585,7 +4693,7 @@ func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesRequest.ProtoReflect.Descriptor instead.
 func (*SetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SetRulesRequest) GetRules() *metapb.RuleSet {
@@ -4621,7 +4729,7 @@ type SetRulesReply struct {
 
 func (x *SetRulesReply) Reset() {
 	*x = SetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4633,7 +4741,7 @@ func (x *SetRulesReply) String() string {
 func (*SetRulesReply) ProtoMessage() {}
 
 func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4646,7 +4754,7 @@ func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesReply.ProtoReflect.Descriptor instead.
 func (*SetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SetRulesReply) GetRules() *metapb.RuleSet {
@@ -4735,7 +4843,7 @@ type AppliedRequest struct {
 
 func (x *AppliedRequest) Reset() {
 	*x = AppliedRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4747,7 +4855,7 @@ func (x *AppliedRequest) String() string {
 func (*AppliedRequest) ProtoMessage() {}
 
 func (x *AppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4760,7 +4868,7 @@ func (x *AppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedRequest.ProtoReflect.Descriptor instead.
 func (*AppliedRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *AppliedRequest) GetRangeIds() []uint64 {
@@ -4781,7 +4889,7 @@ type AppliedReply struct {
 
 func (x *AppliedReply) Reset() {
 	*x = AppliedReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4793,7 +4901,7 @@ func (x *AppliedReply) String() string {
 func (*AppliedReply) ProtoMessage() {}
 
 func (x *AppliedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4806,7 +4914,7 @@ func (x *AppliedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedReply.ProtoReflect.Descriptor instead.
 func (*AppliedReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *AppliedReply) GetIndexes() []uint64 {
@@ -4836,7 +4944,7 @@ type HeldRequest struct {
 
 func (x *HeldRequest) Reset() {
 	*x = HeldRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4848,7 +4956,7 @@ func (x *HeldRequest) String() string {
 func (*HeldRequest) ProtoMessage() {}
 
 func (x *HeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4861,7 +4969,7 @@ func (x *HeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldRequest.ProtoReflect.Descriptor instead.
 func (*HeldRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *HeldRequest) GetRangeId() uint64 {
@@ -4896,7 +5004,7 @@ type HeldReply struct {
 
 func (x *HeldReply) Reset() {
 	*x = HeldReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4908,7 +5016,7 @@ func (x *HeldReply) String() string {
 func (*HeldReply) ProtoMessage() {}
 
 func (x *HeldReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4921,7 +5029,7 @@ func (x *HeldReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldReply.ProtoReflect.Descriptor instead.
 func (*HeldReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *HeldReply) GetKnown() bool {
@@ -4956,7 +5064,7 @@ type ContestReply struct {
 
 func (x *ContestReply) Reset() {
 	*x = ContestReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4968,7 +5076,7 @@ func (x *ContestReply) String() string {
 func (*ContestReply) ProtoMessage() {}
 
 func (x *ContestReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4981,7 +5089,7 @@ func (x *ContestReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContestReply.ProtoReflect.Descriptor instead.
 func (*ContestReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ContestReply) GetSettled() uint64 {
@@ -5001,7 +5109,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5013,7 +5121,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5026,7 +5134,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ClaimRequest) GetNodeId() uint64 {
@@ -5051,7 +5159,7 @@ type ClaimReply struct {
 
 func (x *ClaimReply) Reset() {
 	*x = ClaimReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5063,7 +5171,7 @@ func (x *ClaimReply) String() string {
 func (*ClaimReply) ProtoMessage() {}
 
 func (x *ClaimReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5076,7 +5184,7 @@ func (x *ClaimReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimReply.ProtoReflect.Descriptor instead.
 func (*ClaimReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 // RangeCopy is the state of one node's replica of a range.
@@ -5097,7 +5205,7 @@ type RangeCopy struct {
 
 func (x *RangeCopy) Reset() {
 	*x = RangeCopy{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5109,7 +5217,7 @@ func (x *RangeCopy) String() string {
 func (*RangeCopy) ProtoMessage() {}
 
 func (x *RangeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5122,7 +5230,7 @@ func (x *RangeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCopy.ProtoReflect.Descriptor instead.
 func (*RangeCopy) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *RangeCopy) GetNodeId() uint64 {
@@ -5203,7 +5311,7 @@ type CopiesRequest struct {
 
 func (x *CopiesRequest) Reset() {
 	*x = CopiesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5215,7 +5323,7 @@ func (x *CopiesRequest) String() string {
 func (*CopiesRequest) ProtoMessage() {}
 
 func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5228,7 +5336,7 @@ func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesRequest.ProtoReflect.Descriptor instead.
 func (*CopiesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *CopiesRequest) GetRangeId() uint64 {
@@ -5275,7 +5383,7 @@ type CopiesReply struct {
 
 func (x *CopiesReply) Reset() {
 	*x = CopiesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5287,7 +5395,7 @@ func (x *CopiesReply) String() string {
 func (*CopiesReply) ProtoMessage() {}
 
 func (x *CopiesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5300,7 +5408,7 @@ func (x *CopiesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesReply.ProtoReflect.Descriptor instead.
 func (*CopiesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *CopiesReply) GetCopies() []*RangeCopy {
@@ -5322,7 +5430,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5334,7 +5442,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5347,7 +5455,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ReadCopyRequest) GetRangeId() uint64 {
@@ -5395,7 +5503,7 @@ type CopyIntent struct {
 
 func (x *CopyIntent) Reset() {
 	*x = CopyIntent{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5407,7 +5515,7 @@ func (x *CopyIntent) String() string {
 func (*CopyIntent) ProtoMessage() {}
 
 func (x *CopyIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5420,7 +5528,7 @@ func (x *CopyIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyIntent.ProtoReflect.Descriptor instead.
 func (*CopyIntent) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CopyIntent) GetKey() []byte {
@@ -5493,7 +5601,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5505,7 +5613,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5518,7 +5626,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -5570,7 +5678,7 @@ type ReadCopyReply struct {
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5582,7 +5690,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5595,7 +5703,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -5643,7 +5751,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5655,7 +5763,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5668,7 +5776,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -5728,7 +5836,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5740,7 +5848,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5753,7 +5861,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{76}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -5808,7 +5916,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5820,7 +5928,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5833,7 +5941,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{77}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -5859,7 +5967,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5871,7 +5979,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5884,7 +5992,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{78}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -5903,7 +6011,7 @@ type RevokedKeysRequest struct {
 
 func (x *RevokedKeysRequest) Reset() {
 	*x = RevokedKeysRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5915,7 +6023,7 @@ func (x *RevokedKeysRequest) String() string {
 func (*RevokedKeysRequest) ProtoMessage() {}
 
 func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5928,7 +6036,7 @@ func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysRequest.ProtoReflect.Descriptor instead.
 func (*RevokedKeysRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{79}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RevokedKeysRequest) GetAdd() [][]byte {
@@ -5949,7 +6057,7 @@ type RevokedKeysReply struct {
 
 func (x *RevokedKeysReply) Reset() {
 	*x = RevokedKeysReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5961,7 +6069,7 @@ func (x *RevokedKeysReply) String() string {
 func (*RevokedKeysReply) ProtoMessage() {}
 
 func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5974,7 +6082,7 @@ func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysReply.ProtoReflect.Descriptor instead.
 func (*RevokedKeysReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{80}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *RevokedKeysReply) GetKeys() [][]byte {
@@ -6074,7 +6182,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\bmay_vote\x18\t \x01(\bR\amayVote\x12!\n" +
 	"\fdisk_stalled\x18\n" +
 	" \x01(\bR\vdiskStalled\x12\x14\n" +
-	"\x05clock\x18\v \x03(\tR\x05clock\"\xb0\a\n" +
+	"\x05clock\x18\v \x03(\tR\x05clock\"\x87\b\n" +
 	"\n" +
 	"NodeStatus\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -6104,7 +6212,9 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\rawake_seconds\x18\x16 \x01(\x01R\fawakeSeconds\x12-\n" +
 	"\x06alarms\x18\x17 \x03(\v2\x15.flotilla.admin.AlarmR\x06alarms\x12!\n" +
 	"\frollout_wait\x18\x18 \x01(\tR\vrolloutWait\x12!\n" +
-	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\"\xb4\x01\n" +
+	"\fsync_seconds\x18\x1e \x01(\x01R\vsyncSeconds\x123\n" +
+	"\bdormancy\x18\x1f \x01(\v2\x17.flotilla.meta.DormancyR\bdormancy\x12 \n" +
+	"\vunconfirmed\x18  \x01(\rR\vunconfirmed\"\xb4\x01\n" +
 	"\x05Alarm\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x18\n" +
@@ -6112,7 +6222,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\rsheds_leaders\x18\x04 \x01(\bR\fshedsLeaders\x12\x12\n" +
 	"\x04late\x18\x05 \x01(\bR\x04late\x12\x16\n" +
 	"\x06others\x18\x06 \x03(\x04R\x06others\x12\x18\n" +
-	"\acommand\x18\a \x01(\tR\acommand\"\xf8\a\n" +
+	"\acommand\x18\a \x01(\tR\acommand\"\x92\b\n" +
 	"\vStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x1f\n" +
@@ -6145,7 +6255,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\tmovements\x18  \x03(\v2\x18.flotilla.admin.MovementR\tmovements\x12>\n" +
 	"\fheld_history\x18! \x03(\v2\x1b.flotilla.admin.HeldHistoryR\vheldHistory\x12<\n" +
 	"\vnearly_full\x18\" \x03(\v2\x1b.flotilla.admin.PrefixUsageR\n" +
-	"nearlyFull\"l\n" +
+	"nearlyFull\x12\x18\n" +
+	"\adormant\x18# \x01(\x04R\adormant\"l\n" +
 	"\vHeldHistory\x12\x1d\n" +
 	"\n" +
 	"age_millis\x18\x01 \x01(\x03R\tageMillis\x12\x1f\n" +
@@ -6168,7 +6279,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x18\n" +
 	"\areverse\x18\x03 \x01(\bR\areverse\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12#\n" +
-	"\raccept_cached\x18\x05 \x01(\bR\facceptCached\"\xba\x02\n" +
+	"\raccept_cached\x18\x05 \x01(\bR\facceptCached\"\xd4\x02\n" +
 	"\tRangeInfo\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\n" +
@@ -6179,18 +6290,24 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x05stats\x18\x04 \x01(\v2\x19.flotilla.meta.RangeStatsR\x05stats\x121\n" +
 	"\x15cpu_micros_per_second\x18\x05 \x01(\x04R\x12cpuMicrosPerSecond\x12*\n" +
 	"\x11writes_per_second\x18\x06 \x01(\x01R\x0fwritesPerSecond\x12(\n" +
-	"\x10reads_per_second\x18\a \x01(\x01R\x0ereadsPerSecond\"u\n" +
+	"\x10reads_per_second\x18\a \x01(\x01R\x0ereadsPerSecond\x12\x18\n" +
+	"\adormant\x18\b \x01(\bR\adormant\"u\n" +
 	"\vLookupReply\x121\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\x123\n" +
-	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\"\x89\x01\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\"\xac\x01\n" +
 	"\x11ListRangesRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x17\n" +
 	"\ano_wait\x18\x03 \x01(\bR\x06noWait\x123\n" +
-	"\x06search\x18\x04 \x01(\v2\x1b.flotilla.admin.RangeSearchR\x06search\"v\n" +
+	"\x06search\x18\x04 \x01(\v2\x1b.flotilla.admin.RangeSearchR\x06search\x12!\n" +
+	"\ffold_dormant\x18\x05 \x01(\bR\vfoldDormant\"\xac\x01\n" +
 	"\x0fListRangesReply\x121\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\x120\n" +
-	"\x05tally\x18\x02 \x01(\v2\x1a.flotilla.admin.RangeTallyR\x05tally\"\xdc\x01\n" +
+	"\x05tally\x18\x02 \x01(\v2\x1a.flotilla.admin.RangeTallyR\x05tally\x124\n" +
+	"\x06folded\x18\x03 \x01(\v2\x1c.flotilla.admin.FoldedRangesR\x06folded\"2\n" +
+	"\fFoldedRanges\x12\x10\n" +
+	"\x03end\x18\x01 \x01(\fR\x03end\x12\x10\n" +
+	"\x03gap\x18\x02 \x01(\bR\x03gap\"\xdc\x01\n" +
 	"\vRangeSearch\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\x04R\x05limit\x12\x12\n" +
 	"\x04sort\x18\x02 \x01(\tR\x04sort\x12\x18\n" +
@@ -6545,7 +6662,9 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04Time\x12\x1b.flotilla.admin.TimeRequest\x1a\x19.flotilla.admin.TimeReply\x12>\n" +
 	"\x04Held\x12\x1b.flotilla.admin.HeldRequest\x1a\x19.flotilla.admin.HeldReply2R\n" +
 	"\aRollout\x12G\n" +
-	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2\x8e\x01\n" +
+	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2X\n" +
+	"\x05Marks\x12O\n" +
+	"\aCompare\x12\".flotilla.meta.CompareMarksRequest\x1a .flotilla.meta.CompareMarksReply2\x8e\x01\n" +
 	"\bContests\x12?\n" +
 	"\aContest\x12\x16.flotilla.meta.Contest\x1a\x1c.flotilla.admin.ContestReply\x12A\n" +
 	"\x05Claim\x12\x1c.flotilla.admin.ClaimRequest\x1a\x1a.flotilla.admin.ClaimReply2\xf6\x01\n" +
@@ -6571,245 +6690,253 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_proto_adminpb_admin_proto_goTypes = []any{
-	(*ShowAccessRequest)(nil),        // 0: flotilla.admin.ShowAccessRequest
-	(*ShowAccessReply)(nil),          // 1: flotilla.admin.ShowAccessReply
-	(*ChangeAccessRequest)(nil),      // 2: flotilla.admin.ChangeAccessRequest
-	(*AccessChange)(nil),             // 3: flotilla.admin.AccessChange
-	(*InviteRequest)(nil),            // 4: flotilla.admin.InviteRequest
-	(*InviteReply)(nil),              // 5: flotilla.admin.InviteReply
-	(*CertifyRequest)(nil),           // 6: flotilla.admin.CertifyRequest
-	(*CertifyReply)(nil),             // 7: flotilla.admin.CertifyReply
-	(*StatusRequest)(nil),            // 8: flotilla.admin.StatusRequest
-	(*SupportPair)(nil),              // 9: flotilla.admin.SupportPair
-	(*NodeSupport)(nil),              // 10: flotilla.admin.NodeSupport
-	(*NodeStatus)(nil),               // 11: flotilla.admin.NodeStatus
-	(*Alarm)(nil),                    // 12: flotilla.admin.Alarm
-	(*StatusReply)(nil),              // 13: flotilla.admin.StatusReply
-	(*HeldHistory)(nil),              // 14: flotilla.admin.HeldHistory
-	(*Movement)(nil),                 // 15: flotilla.admin.Movement
-	(*ProblemKind)(nil),              // 16: flotilla.admin.ProblemKind
-	(*LookupRequest)(nil),            // 17: flotilla.admin.LookupRequest
-	(*RangeInfo)(nil),                // 18: flotilla.admin.RangeInfo
-	(*LookupReply)(nil),              // 19: flotilla.admin.LookupReply
-	(*ListRangesRequest)(nil),        // 20: flotilla.admin.ListRangesRequest
-	(*ListRangesReply)(nil),          // 21: flotilla.admin.ListRangesReply
-	(*RangeSearch)(nil),              // 22: flotilla.admin.RangeSearch
-	(*RangeTally)(nil),               // 23: flotilla.admin.RangeTally
-	(*ReplicaSetCount)(nil),          // 24: flotilla.admin.ReplicaSetCount
-	(*ShowRangeRequest)(nil),         // 25: flotilla.admin.ShowRangeRequest
-	(*ReplicaInfo)(nil),              // 26: flotilla.admin.ReplicaInfo
-	(*ShowRangeReply)(nil),           // 27: flotilla.admin.ShowRangeReply
-	(*SplitRangeRequest)(nil),        // 28: flotilla.admin.SplitRangeRequest
-	(*SplitRangeReply)(nil),          // 29: flotilla.admin.SplitRangeReply
-	(*TransferLeaderRequest)(nil),    // 30: flotilla.admin.TransferLeaderRequest
-	(*TransferLeaderReply)(nil),      // 31: flotilla.admin.TransferLeaderReply
-	(*JoinRequest)(nil),              // 32: flotilla.admin.JoinRequest
-	(*JoinReply)(nil),                // 33: flotilla.admin.JoinReply
-	(*TimeRequest)(nil),              // 34: flotilla.admin.TimeRequest
-	(*TimeReply)(nil),                // 35: flotilla.admin.TimeReply
-	(*AllocateRangeIDsRequest)(nil),  // 36: flotilla.admin.AllocateRangeIDsRequest
-	(*AllocateRangeIDsReply)(nil),    // 37: flotilla.admin.AllocateRangeIDsReply
-	(*SetStandingRequest)(nil),       // 38: flotilla.admin.SetStandingRequest
-	(*SetStandingReply)(nil),         // 39: flotilla.admin.SetStandingReply
-	(*NodesRequest)(nil),             // 40: flotilla.admin.NodesRequest
-	(*NodeProgress)(nil),             // 41: flotilla.admin.NodeProgress
-	(*NodesReply)(nil),               // 42: flotilla.admin.NodesReply
-	(*OperateRequest)(nil),           // 43: flotilla.admin.OperateRequest
-	(*MergeWith)(nil),                // 44: flotilla.admin.MergeWith
-	(*Relocate)(nil),                 // 45: flotilla.admin.Relocate
-	(*Scatter)(nil),                  // 46: flotilla.admin.Scatter
-	(*TransferTo)(nil),               // 47: flotilla.admin.TransferTo
-	(*OperateReply)(nil),             // 48: flotilla.admin.OperateReply
-	(*ScatterProgress)(nil),          // 49: flotilla.admin.ScatterProgress
-	(*Operator)(nil),                 // 50: flotilla.admin.Operator
-	(*OperatorsRequest)(nil),         // 51: flotilla.admin.OperatorsRequest
-	(*OperatorsReply)(nil),           // 52: flotilla.admin.OperatorsReply
-	(*ExplainRequest)(nil),           // 53: flotilla.admin.ExplainRequest
-	(*ExplainReply)(nil),             // 54: flotilla.admin.ExplainReply
-	(*PauseRequest)(nil),             // 55: flotilla.admin.PauseRequest
-	(*PauseReply)(nil),               // 56: flotilla.admin.PauseReply
-	(*GetRulesRequest)(nil),          // 57: flotilla.admin.GetRulesRequest
-	(*GetRulesReply)(nil),            // 58: flotilla.admin.GetRulesReply
-	(*SetRulesRequest)(nil),          // 59: flotilla.admin.SetRulesRequest
-	(*SetRulesReply)(nil),            // 60: flotilla.admin.SetRulesReply
-	(*AppliedRequest)(nil),           // 61: flotilla.admin.AppliedRequest
-	(*AppliedReply)(nil),             // 62: flotilla.admin.AppliedReply
-	(*HeldRequest)(nil),              // 63: flotilla.admin.HeldRequest
-	(*HeldReply)(nil),                // 64: flotilla.admin.HeldReply
-	(*ContestReply)(nil),             // 65: flotilla.admin.ContestReply
-	(*ClaimRequest)(nil),             // 66: flotilla.admin.ClaimRequest
-	(*ClaimReply)(nil),               // 67: flotilla.admin.ClaimReply
-	(*RangeCopy)(nil),                // 68: flotilla.admin.RangeCopy
-	(*CopiesRequest)(nil),            // 69: flotilla.admin.CopiesRequest
-	(*CopiesReply)(nil),              // 70: flotilla.admin.CopiesReply
-	(*ReadCopyRequest)(nil),          // 71: flotilla.admin.ReadCopyRequest
-	(*CopyIntent)(nil),               // 72: flotilla.admin.CopyIntent
-	(*CopyRow)(nil),                  // 73: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),            // 74: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),            // 75: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),              // 76: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                 // 77: flotilla.admin.CopyName
-	(*SettleReply)(nil),              // 78: flotilla.admin.SettleReply
-	(*RevokedKeysRequest)(nil),       // 79: flotilla.admin.RevokedKeysRequest
-	(*RevokedKeysReply)(nil),         // 80: flotilla.admin.RevokedKeysReply
-	(*metapb.AccessList)(nil),        // 81: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),       // 82: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),       // 83: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),     // 84: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),    // 85: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),         // 86: flotilla.meta.NodeStanding
-	(*metapb.Contest)(nil),           // 87: flotilla.meta.Contest
-	(*BackupStatus)(nil),             // 88: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),            // 89: flotilla.admin.RestoreStatus
-	(*ModeStatus)(nil),               // 90: flotilla.admin.ModeStatus
-	(*PrefixUsage)(nil),              // 91: flotilla.admin.PrefixUsage
-	(*metapb.RangeDescriptor)(nil),   // 92: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),        // 93: flotilla.meta.RangeStats
-	(*metapb.Replica)(nil),           // 94: flotilla.meta.Replica
-	(*metapb.Beginning)(nil),         // 95: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil), // 96: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),           // 97: flotilla.meta.RuleSet
-	(*metapb.RangeMode)(nil),         // 98: flotilla.meta.RangeMode
-	(*metapb.NodeReport)(nil),        // 99: flotilla.meta.NodeReport
-	(*metapb.NodeReportReply)(nil),   // 100: flotilla.meta.NodeReportReply
+	(*ShowAccessRequest)(nil),          // 0: flotilla.admin.ShowAccessRequest
+	(*ShowAccessReply)(nil),            // 1: flotilla.admin.ShowAccessReply
+	(*ChangeAccessRequest)(nil),        // 2: flotilla.admin.ChangeAccessRequest
+	(*AccessChange)(nil),               // 3: flotilla.admin.AccessChange
+	(*InviteRequest)(nil),              // 4: flotilla.admin.InviteRequest
+	(*InviteReply)(nil),                // 5: flotilla.admin.InviteReply
+	(*CertifyRequest)(nil),             // 6: flotilla.admin.CertifyRequest
+	(*CertifyReply)(nil),               // 7: flotilla.admin.CertifyReply
+	(*StatusRequest)(nil),              // 8: flotilla.admin.StatusRequest
+	(*SupportPair)(nil),                // 9: flotilla.admin.SupportPair
+	(*NodeSupport)(nil),                // 10: flotilla.admin.NodeSupport
+	(*NodeStatus)(nil),                 // 11: flotilla.admin.NodeStatus
+	(*Alarm)(nil),                      // 12: flotilla.admin.Alarm
+	(*StatusReply)(nil),                // 13: flotilla.admin.StatusReply
+	(*HeldHistory)(nil),                // 14: flotilla.admin.HeldHistory
+	(*Movement)(nil),                   // 15: flotilla.admin.Movement
+	(*ProblemKind)(nil),                // 16: flotilla.admin.ProblemKind
+	(*LookupRequest)(nil),              // 17: flotilla.admin.LookupRequest
+	(*RangeInfo)(nil),                  // 18: flotilla.admin.RangeInfo
+	(*LookupReply)(nil),                // 19: flotilla.admin.LookupReply
+	(*ListRangesRequest)(nil),          // 20: flotilla.admin.ListRangesRequest
+	(*ListRangesReply)(nil),            // 21: flotilla.admin.ListRangesReply
+	(*FoldedRanges)(nil),               // 22: flotilla.admin.FoldedRanges
+	(*RangeSearch)(nil),                // 23: flotilla.admin.RangeSearch
+	(*RangeTally)(nil),                 // 24: flotilla.admin.RangeTally
+	(*ReplicaSetCount)(nil),            // 25: flotilla.admin.ReplicaSetCount
+	(*ShowRangeRequest)(nil),           // 26: flotilla.admin.ShowRangeRequest
+	(*ReplicaInfo)(nil),                // 27: flotilla.admin.ReplicaInfo
+	(*ShowRangeReply)(nil),             // 28: flotilla.admin.ShowRangeReply
+	(*SplitRangeRequest)(nil),          // 29: flotilla.admin.SplitRangeRequest
+	(*SplitRangeReply)(nil),            // 30: flotilla.admin.SplitRangeReply
+	(*TransferLeaderRequest)(nil),      // 31: flotilla.admin.TransferLeaderRequest
+	(*TransferLeaderReply)(nil),        // 32: flotilla.admin.TransferLeaderReply
+	(*JoinRequest)(nil),                // 33: flotilla.admin.JoinRequest
+	(*JoinReply)(nil),                  // 34: flotilla.admin.JoinReply
+	(*TimeRequest)(nil),                // 35: flotilla.admin.TimeRequest
+	(*TimeReply)(nil),                  // 36: flotilla.admin.TimeReply
+	(*AllocateRangeIDsRequest)(nil),    // 37: flotilla.admin.AllocateRangeIDsRequest
+	(*AllocateRangeIDsReply)(nil),      // 38: flotilla.admin.AllocateRangeIDsReply
+	(*SetStandingRequest)(nil),         // 39: flotilla.admin.SetStandingRequest
+	(*SetStandingReply)(nil),           // 40: flotilla.admin.SetStandingReply
+	(*NodesRequest)(nil),               // 41: flotilla.admin.NodesRequest
+	(*NodeProgress)(nil),               // 42: flotilla.admin.NodeProgress
+	(*NodesReply)(nil),                 // 43: flotilla.admin.NodesReply
+	(*OperateRequest)(nil),             // 44: flotilla.admin.OperateRequest
+	(*MergeWith)(nil),                  // 45: flotilla.admin.MergeWith
+	(*Relocate)(nil),                   // 46: flotilla.admin.Relocate
+	(*Scatter)(nil),                    // 47: flotilla.admin.Scatter
+	(*TransferTo)(nil),                 // 48: flotilla.admin.TransferTo
+	(*OperateReply)(nil),               // 49: flotilla.admin.OperateReply
+	(*ScatterProgress)(nil),            // 50: flotilla.admin.ScatterProgress
+	(*Operator)(nil),                   // 51: flotilla.admin.Operator
+	(*OperatorsRequest)(nil),           // 52: flotilla.admin.OperatorsRequest
+	(*OperatorsReply)(nil),             // 53: flotilla.admin.OperatorsReply
+	(*ExplainRequest)(nil),             // 54: flotilla.admin.ExplainRequest
+	(*ExplainReply)(nil),               // 55: flotilla.admin.ExplainReply
+	(*PauseRequest)(nil),               // 56: flotilla.admin.PauseRequest
+	(*PauseReply)(nil),                 // 57: flotilla.admin.PauseReply
+	(*GetRulesRequest)(nil),            // 58: flotilla.admin.GetRulesRequest
+	(*GetRulesReply)(nil),              // 59: flotilla.admin.GetRulesReply
+	(*SetRulesRequest)(nil),            // 60: flotilla.admin.SetRulesRequest
+	(*SetRulesReply)(nil),              // 61: flotilla.admin.SetRulesReply
+	(*AppliedRequest)(nil),             // 62: flotilla.admin.AppliedRequest
+	(*AppliedReply)(nil),               // 63: flotilla.admin.AppliedReply
+	(*HeldRequest)(nil),                // 64: flotilla.admin.HeldRequest
+	(*HeldReply)(nil),                  // 65: flotilla.admin.HeldReply
+	(*ContestReply)(nil),               // 66: flotilla.admin.ContestReply
+	(*ClaimRequest)(nil),               // 67: flotilla.admin.ClaimRequest
+	(*ClaimReply)(nil),                 // 68: flotilla.admin.ClaimReply
+	(*RangeCopy)(nil),                  // 69: flotilla.admin.RangeCopy
+	(*CopiesRequest)(nil),              // 70: flotilla.admin.CopiesRequest
+	(*CopiesReply)(nil),                // 71: flotilla.admin.CopiesReply
+	(*ReadCopyRequest)(nil),            // 72: flotilla.admin.ReadCopyRequest
+	(*CopyIntent)(nil),                 // 73: flotilla.admin.CopyIntent
+	(*CopyRow)(nil),                    // 74: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),              // 75: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),              // 76: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),                // 77: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                   // 78: flotilla.admin.CopyName
+	(*SettleReply)(nil),                // 79: flotilla.admin.SettleReply
+	(*RevokedKeysRequest)(nil),         // 80: flotilla.admin.RevokedKeysRequest
+	(*RevokedKeysReply)(nil),           // 81: flotilla.admin.RevokedKeysReply
+	(*metapb.AccessList)(nil),          // 82: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),         // 83: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),         // 84: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),       // 85: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),      // 86: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),           // 87: flotilla.meta.NodeStanding
+	(*metapb.Dormancy)(nil),            // 88: flotilla.meta.Dormancy
+	(*metapb.Contest)(nil),             // 89: flotilla.meta.Contest
+	(*BackupStatus)(nil),               // 90: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),              // 91: flotilla.admin.RestoreStatus
+	(*ModeStatus)(nil),                 // 92: flotilla.admin.ModeStatus
+	(*PrefixUsage)(nil),                // 93: flotilla.admin.PrefixUsage
+	(*metapb.RangeDescriptor)(nil),     // 94: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),          // 95: flotilla.meta.RangeStats
+	(*metapb.Replica)(nil),             // 96: flotilla.meta.Replica
+	(*metapb.Beginning)(nil),           // 97: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil),   // 98: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),             // 99: flotilla.meta.RuleSet
+	(*metapb.RangeMode)(nil),           // 100: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),          // 101: flotilla.meta.NodeReport
+	(*metapb.CompareMarksRequest)(nil), // 102: flotilla.meta.CompareMarksRequest
+	(*metapb.NodeReportReply)(nil),     // 103: flotilla.meta.NodeReportReply
+	(*metapb.CompareMarksReply)(nil),   // 104: flotilla.meta.CompareMarksReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	81,  // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	82,  // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
 	3,   // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	82,  // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	82,  // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	83,  // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	84,  // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	84,  // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	83,  // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	83,  // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	84,  // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	85,  // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	85,  // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
 	9,   // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	85,  // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	86,  // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
 	10,  // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	86,  // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	87,  // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
 	12,  // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
-	11,  // 12: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	87,  // 13: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	88,  // 14: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
-	89,  // 15: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	90,  // 16: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
-	16,  // 17: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
-	15,  // 18: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
-	14,  // 19: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
-	91,  // 20: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
-	92,  // 21: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	93,  // 22: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	18,  // 23: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	85,  // 24: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	22,  // 25: flotilla.admin.ListRangesRequest.search:type_name -> flotilla.admin.RangeSearch
-	18,  // 26: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	23,  // 27: flotilla.admin.ListRangesReply.tally:type_name -> flotilla.admin.RangeTally
-	24,  // 28: flotilla.admin.RangeTally.sets:type_name -> flotilla.admin.ReplicaSetCount
-	94,  // 29: flotilla.admin.ReplicaSetCount.replicas:type_name -> flotilla.meta.Replica
-	18,  // 30: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	26,  // 31: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	92,  // 32: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	92,  // 33: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	85,  // 34: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	95,  // 35: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	85,  // 36: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	92,  // 37: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	95,  // 38: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	86,  // 39: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	41,  // 40: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	41,  // 41: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11,  // 42: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	41,  // 43: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	44,  // 44: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	45,  // 45: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	46,  // 46: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	47,  // 47: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	50,  // 48: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	49,  // 49: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	50,  // 50: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	49,  // 51: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	18,  // 52: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	96,  // 53: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	97,  // 54: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	97,  // 55: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	97,  // 56: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	93,  // 57: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	92,  // 58: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	18,  // 59: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	26,  // 60: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	87,  // 61: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	98,  // 62: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
-	68,  // 63: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	73,  // 64: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	72,  // 65: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	77,  // 66: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	76,  // 67: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	98,  // 68: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
-	8,   // 69: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	17,  // 70: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	20,  // 71: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	25,  // 72: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	28,  // 73: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	30,  // 74: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	38,  // 75: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	40,  // 76: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	43,  // 77: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	51,  // 78: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	53,  // 79: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	55,  // 80: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	57,  // 81: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	59,  // 82: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	69,  // 83: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	71,  // 84: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	75,  // 85: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	32,  // 86: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	99,  // 87: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	36,  // 88: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	34,  // 89: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	63,  // 90: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	61,  // 91: flotilla.admin.Rollout.Applied:input_type -> flotilla.admin.AppliedRequest
-	87,  // 92: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	66,  // 93: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,   // 94: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,   // 95: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,   // 96: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	79,  // 97: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
-	6,   // 98: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13,  // 99: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	19,  // 100: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	21,  // 101: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	27,  // 102: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	29,  // 103: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	31,  // 104: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	39,  // 105: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	42,  // 106: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	48,  // 107: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	52,  // 108: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	54,  // 109: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	56,  // 110: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	58,  // 111: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	60,  // 112: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	70,  // 113: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	74,  // 114: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	78,  // 115: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	33,  // 116: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	100, // 117: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	37,  // 118: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	35,  // 119: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	64,  // 120: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	62,  // 121: flotilla.admin.Rollout.Applied:output_type -> flotilla.admin.AppliedReply
-	65,  // 122: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	67,  // 123: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,   // 124: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,   // 125: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,   // 126: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	80,  // 127: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
-	7,   // 128: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	99,  // [99:129] is the sub-list for method output_type
-	69,  // [69:99] is the sub-list for method input_type
-	69,  // [69:69] is the sub-list for extension type_name
-	69,  // [69:69] is the sub-list for extension extendee
-	0,   // [0:69] is the sub-list for field type_name
+	88,  // 12: flotilla.admin.NodeStatus.dormancy:type_name -> flotilla.meta.Dormancy
+	11,  // 13: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
+	89,  // 14: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	90,  // 15: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	91,  // 16: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	92,  // 17: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
+	16,  // 18: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
+	15,  // 19: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
+	14,  // 20: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
+	93,  // 21: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
+	94,  // 22: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	95,  // 23: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	18,  // 24: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	86,  // 25: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	23,  // 26: flotilla.admin.ListRangesRequest.search:type_name -> flotilla.admin.RangeSearch
+	18,  // 27: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	24,  // 28: flotilla.admin.ListRangesReply.tally:type_name -> flotilla.admin.RangeTally
+	22,  // 29: flotilla.admin.ListRangesReply.folded:type_name -> flotilla.admin.FoldedRanges
+	25,  // 30: flotilla.admin.RangeTally.sets:type_name -> flotilla.admin.ReplicaSetCount
+	96,  // 31: flotilla.admin.ReplicaSetCount.replicas:type_name -> flotilla.meta.Replica
+	18,  // 32: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	27,  // 33: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	94,  // 34: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	94,  // 35: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	86,  // 36: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	97,  // 37: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	86,  // 38: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	94,  // 39: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	97,  // 40: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	87,  // 41: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	42,  // 42: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	42,  // 43: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	11,  // 44: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	42,  // 45: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	45,  // 46: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	46,  // 47: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	47,  // 48: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	48,  // 49: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	51,  // 50: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	50,  // 51: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	51,  // 52: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	50,  // 53: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	18,  // 54: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	98,  // 55: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	99,  // 56: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	99,  // 57: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	99,  // 58: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	95,  // 59: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	94,  // 60: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	18,  // 61: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	27,  // 62: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	89,  // 63: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	100, // 64: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	69,  // 65: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	74,  // 66: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	73,  // 67: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	78,  // 68: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	77,  // 69: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	100, // 70: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	8,   // 71: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	17,  // 72: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	20,  // 73: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	26,  // 74: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	29,  // 75: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	31,  // 76: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	39,  // 77: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	41,  // 78: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	44,  // 79: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	52,  // 80: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	54,  // 81: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	56,  // 82: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	58,  // 83: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	60,  // 84: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	70,  // 85: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	72,  // 86: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	76,  // 87: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	33,  // 88: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	101, // 89: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	37,  // 90: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	35,  // 91: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	64,  // 92: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	62,  // 93: flotilla.admin.Rollout.Applied:input_type -> flotilla.admin.AppliedRequest
+	102, // 94: flotilla.admin.Marks.Compare:input_type -> flotilla.meta.CompareMarksRequest
+	89,  // 95: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	67,  // 96: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	0,   // 97: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	2,   // 98: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	4,   // 99: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	80,  // 100: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
+	6,   // 101: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	13,  // 102: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	19,  // 103: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	21,  // 104: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	28,  // 105: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	30,  // 106: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	32,  // 107: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	40,  // 108: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	43,  // 109: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	49,  // 110: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	53,  // 111: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	55,  // 112: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	57,  // 113: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	59,  // 114: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	61,  // 115: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	71,  // 116: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	75,  // 117: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	79,  // 118: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	34,  // 119: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	103, // 120: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	38,  // 121: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	36,  // 122: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	65,  // 123: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	63,  // 124: flotilla.admin.Rollout.Applied:output_type -> flotilla.admin.AppliedReply
+	104, // 125: flotilla.admin.Marks.Compare:output_type -> flotilla.meta.CompareMarksReply
+	66,  // 126: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	68,  // 127: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	1,   // 128: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	1,   // 129: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	5,   // 130: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	81,  // 131: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
+	7,   // 132: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	102, // [102:133] is the sub-list for method output_type
+	71,  // [71:102] is the sub-list for method input_type
+	71,  // [71:71] is the sub-list for extension type_name
+	71,  // [71:71] is the sub-list for extension extendee
+	0,   // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_admin_proto_init() }
@@ -6830,8 +6957,8 @@ func file_proto_adminpb_admin_proto_init() {
 		(*AccessChange_GrantKeyspace)(nil),
 		(*AccessChange_RevokeKeyspace)(nil),
 	}
-	file_proto_adminpb_admin_proto_msgTypes[28].OneofWrappers = []any{}
-	file_proto_adminpb_admin_proto_msgTypes[43].OneofWrappers = []any{
+	file_proto_adminpb_admin_proto_msgTypes[29].OneofWrappers = []any{}
+	file_proto_adminpb_admin_proto_msgTypes[44].OneofWrappers = []any{
 		(*OperateRequest_Merge)(nil),
 		(*OperateRequest_Relocate)(nil),
 		(*OperateRequest_Scatter)(nil),
@@ -6843,9 +6970,9 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   81,
+			NumMessages:   82,
 			NumExtensions: 0,
-			NumServices:   8,
+			NumServices:   9,
 		},
 		GoTypes:           file_proto_adminpb_admin_proto_goTypes,
 		DependencyIndexes: file_proto_adminpb_admin_proto_depIdxs,

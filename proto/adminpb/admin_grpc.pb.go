@@ -1200,6 +1200,112 @@ var Rollout_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
+	Marks_Compare_FullMethodName = "/flotilla.admin.Marks/Compare"
+)
+
+// MarksClient is the client API for Marks service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Marks lets a node confirm that its dormant replicas are current. Only nodes may call it.
+type MarksClient interface {
+	Compare(ctx context.Context, in *metapb.CompareMarksRequest, opts ...grpc.CallOption) (*metapb.CompareMarksReply, error)
+}
+
+type marksClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewMarksClient(cc grpc.ClientConnInterface) MarksClient {
+	return &marksClient{cc}
+}
+
+func (c *marksClient) Compare(ctx context.Context, in *metapb.CompareMarksRequest, opts ...grpc.CallOption) (*metapb.CompareMarksReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(metapb.CompareMarksReply)
+	err := c.cc.Invoke(ctx, Marks_Compare_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// MarksServer is the server API for Marks service.
+// All implementations must embed UnimplementedMarksServer
+// for forward compatibility.
+//
+// Marks lets a node confirm that its dormant replicas are current. Only nodes may call it.
+type MarksServer interface {
+	Compare(context.Context, *metapb.CompareMarksRequest) (*metapb.CompareMarksReply, error)
+	mustEmbedUnimplementedMarksServer()
+}
+
+// UnimplementedMarksServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedMarksServer struct{}
+
+func (UnimplementedMarksServer) Compare(context.Context, *metapb.CompareMarksRequest) (*metapb.CompareMarksReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Compare not implemented")
+}
+func (UnimplementedMarksServer) mustEmbedUnimplementedMarksServer() {}
+func (UnimplementedMarksServer) testEmbeddedByValue()               {}
+
+// UnsafeMarksServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to MarksServer will
+// result in compilation errors.
+type UnsafeMarksServer interface {
+	mustEmbedUnimplementedMarksServer()
+}
+
+func RegisterMarksServer(s grpc.ServiceRegistrar, srv MarksServer) {
+	// If the following call panics, it indicates UnimplementedMarksServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Marks_ServiceDesc, srv)
+}
+
+func _Marks_Compare_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(metapb.CompareMarksRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MarksServer).Compare(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Marks_Compare_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MarksServer).Compare(ctx, req.(*metapb.CompareMarksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Marks_ServiceDesc is the grpc.ServiceDesc for Marks service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Marks_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "flotilla.admin.Marks",
+	HandlerType: (*MarksServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Compare",
+			Handler:    _Marks_Compare_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "proto/adminpb/admin.proto",
+}
+
+const (
 	Contests_Contest_FullMethodName = "/flotilla.admin.Contests/Contest"
 	Contests_Claim_FullMethodName   = "/flotilla.admin.Contests/Claim"
 )

@@ -36,6 +36,11 @@ import (
 //
 // With FlagBackup, the span may hold any replicated keys, and the caller must be an administrator.
 //
+// With FlagDormant, a node may serve the watch from dormant replicas, and the span may then cross
+// ranges. Every response to such a watch has Count set to Dormant. It delivers no changes, only
+// progress, and ends with CodeWrongRange when a part of the span needs its leader. ResumeKey is then
+// the first key of that part. The client watches that range alone, and the rest as before.
+//
 // These verbs are not valid on the batch stream.
 const (
 	VerbWatch     Verb = 0xf0
@@ -51,6 +56,16 @@ const FlagBackup = FlagDone
 // FlagNewWatch marks a watch that resumes no earlier one. A node without room for it responds with
 // CodeTooLarge, and to other watches with a code that clients retry. Earlier releases ignore it.
 const FlagNewWatch = FlagCommit
+
+// FlagDormant marks a watch whose client can follow dormant ranges. Other watches keep their range
+// loaded. Earlier releases ignore it.
+const FlagDormant = FlagAnyCopy
+
+// Dormant is the Count of the responses to a watch that dormant replicas serve.
+const Dormant = 1
+
+// MaxDormantRanges limits the ranges in the span of one watch.
+const MaxDormantRanges = 4096
 
 // FlagPing is a flag of VerbWatchAsk. Earlier releases ignore it.
 const FlagPing = FlagBrief

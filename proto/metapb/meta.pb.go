@@ -1602,8 +1602,15 @@ type NodeReport struct {
 	WantsVersion    uint64       `protobuf:"varint,30,opt,name=wants_version,json=wantsVersion,proto3" json:"wants_version,omitempty"`          // like needs_version, but for work that must not end a rollback
 	QueuesSnapshots bool         `protobuf:"varint,31,opt,name=queues_snapshots,json=queuesSnapshots,proto3" json:"queues_snapshots,omitempty"` // senders wait for a free slot, instead of being refused
 	Holds           []*ScanHold  `protobuf:"bytes,32,rep,name=holds,proto3" json:"holds,omitempty"`                                             // held_instant is their minimum
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The marks (package dormant) of the replicas that have been unloaded since the last report.
+	Marks [][]byte `protobuf:"bytes,33,rep,name=marks,proto3" json:"marks,omitempty"`
+	// Ranges whose replicas have been loaded, and have not found a leader.
+	Unmarked      []uint64  `protobuf:"varint,34,rep,packed,name=unmarked,proto3" json:"unmarked,omitempty"`
+	WithMarks     bool      `protobuf:"varint,35,opt,name=with_marks,json=withMarks,proto3" json:"with_marks,omitempty"` // this full report also lists all dormant replicas
+	AllMarks      [][]byte  `protobuf:"bytes,36,rep,name=all_marks,json=allMarks,proto3" json:"all_marks,omitempty"`     // its next page of them
+	Dormancy      *Dormancy `protobuf:"bytes,37,opt,name=dormancy,proto3" json:"dormancy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeReport) Reset() {
@@ -1797,6 +1804,273 @@ func (x *NodeReport) GetHolds() []*ScanHold {
 	return nil
 }
 
+func (x *NodeReport) GetMarks() [][]byte {
+	if x != nil {
+		return x.Marks
+	}
+	return nil
+}
+
+func (x *NodeReport) GetUnmarked() []uint64 {
+	if x != nil {
+		return x.Unmarked
+	}
+	return nil
+}
+
+func (x *NodeReport) GetWithMarks() bool {
+	if x != nil {
+		return x.WithMarks
+	}
+	return false
+}
+
+func (x *NodeReport) GetAllMarks() [][]byte {
+	if x != nil {
+		return x.AllMarks
+	}
+	return nil
+}
+
+func (x *NodeReport) GetDormancy() *Dormancy {
+	if x != nil {
+		return x.Dormancy
+	}
+	return nil
+}
+
+// Dormancy describes how many of a node's replicas are in memory.
+type Dormancy struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Loaded         uint32                 `protobuf:"varint,1,opt,name=loaded,proto3" json:"loaded,omitempty"`
+	Dormant        uint32                 `protobuf:"varint,2,opt,name=dormant,proto3" json:"dormant,omitempty"`
+	Limit          uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`                                            // --max-loaded-replicas
+	LoadsPerSecond float64                `protobuf:"fixed64,4,opt,name=loads_per_second,json=loadsPerSecond,proto3" json:"loads_per_second,omitempty"` // over about a minute
+	// For a minute, the node has been unloading replicas that were soon needed again, or has been
+	// unable to unload enough.
+	OverLimit     bool `protobuf:"varint,5,opt,name=over_limit,json=overLimit,proto3" json:"over_limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Dormancy) Reset() {
+	*x = Dormancy{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Dormancy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Dormancy) ProtoMessage() {}
+
+func (x *Dormancy) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Dormancy.ProtoReflect.Descriptor instead.
+func (*Dormancy) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Dormancy) GetLoaded() uint32 {
+	if x != nil {
+		return x.Loaded
+	}
+	return 0
+}
+
+func (x *Dormancy) GetDormant() uint32 {
+	if x != nil {
+		return x.Dormant
+	}
+	return 0
+}
+
+func (x *Dormancy) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *Dormancy) GetLoadsPerSecond() float64 {
+	if x != nil {
+		return x.LoadsPerSecond
+	}
+	return 0
+}
+
+func (x *Dormancy) GetOverLimit() bool {
+	if x != nil {
+		return x.OverLimit
+	}
+	return false
+}
+
+// CompareMarksRequest asks a peer which dormant replicas it shares with the sender.
+type CompareMarksRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Timestamp     uint64                 `protobuf:"fixed64,1,opt,name=timestamp,proto3" json:"timestamp,omitempty"`    // the peer advances its clock to this before it looks
+	Incarnation   uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"` // incarnation and position are those of the last reply
+	Position      uint64                 `protobuf:"varint,3,opt,name=position,proto3" json:"position,omitempty"`
+	RangeIds      []uint64               `protobuf:"varint,4,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
+	Terms         []uint64               `protobuf:"varint,5,rep,packed,name=terms,proto3" json:"terms,omitempty"` // of the sender's mark of each of those ranges
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CompareMarksRequest) Reset() {
+	*x = CompareMarksRequest{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CompareMarksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CompareMarksRequest) ProtoMessage() {}
+
+func (x *CompareMarksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CompareMarksRequest.ProtoReflect.Descriptor instead.
+func (*CompareMarksRequest) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *CompareMarksRequest) GetTimestamp() uint64 {
+	if x != nil {
+		return x.Timestamp
+	}
+	return 0
+}
+
+func (x *CompareMarksRequest) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+func (x *CompareMarksRequest) GetPosition() uint64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *CompareMarksRequest) GetRangeIds() []uint64 {
+	if x != nil {
+		return x.RangeIds
+	}
+	return nil
+}
+
+func (x *CompareMarksRequest) GetTerms() []uint64 {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+type CompareMarksReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Incarnation   uint64                 `protobuf:"varint,1,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Position      uint64                 `protobuf:"varint,2,opt,name=position,proto3" json:"position,omitempty"`                 // how many replicas this incarnation has loaded
+	ResetAll      bool                   `protobuf:"varint,3,opt,name=reset_all,json=resetAll,proto3" json:"reset_all,omitempty"` // it cannot list them since the request's position
+	Loaded        []uint64               `protobuf:"varint,4,rep,packed,name=loaded,proto3" json:"loaded,omitempty"`              // the ranges that it has loaded since then
+	Same          []bool                 `protobuf:"varint,5,rep,packed,name=same,proto3" json:"same,omitempty"`                  // for each range of the request, whether it has a mark of that term
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CompareMarksReply) Reset() {
+	*x = CompareMarksReply{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CompareMarksReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CompareMarksReply) ProtoMessage() {}
+
+func (x *CompareMarksReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CompareMarksReply.ProtoReflect.Descriptor instead.
+func (*CompareMarksReply) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *CompareMarksReply) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+func (x *CompareMarksReply) GetPosition() uint64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *CompareMarksReply) GetResetAll() bool {
+	if x != nil {
+		return x.ResetAll
+	}
+	return false
+}
+
+func (x *CompareMarksReply) GetLoaded() []uint64 {
+	if x != nil {
+		return x.Loaded
+	}
+	return nil
+}
+
+func (x *CompareMarksReply) GetSame() []bool {
+	if x != nil {
+		return x.Same
+	}
+	return nil
+}
+
 // ScanHold is the history that a long scan needs: the versions of a span from a timestamp on.
 type ScanHold struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -1811,7 +2085,7 @@ type ScanHold struct {
 
 func (x *ScanHold) Reset() {
 	*x = ScanHold{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1823,7 +2097,7 @@ func (x *ScanHold) String() string {
 func (*ScanHold) ProtoMessage() {}
 
 func (x *ScanHold) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1836,7 +2110,7 @@ func (x *ScanHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanHold.ProtoReflect.Descriptor instead.
 func (*ScanHold) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ScanHold) GetStart() []byte {
@@ -1879,7 +2153,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1891,7 +2165,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1904,7 +2178,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Session) GetTtlMillis() uint64 {
@@ -1947,16 +2221,18 @@ type NodeReportReply struct {
 	// The oldest backup checkpoint that holds back garbage collection, or 0. Absent if the driver
 	// has not read the backup records yet.
 	BackupCheckpoint *uint64      `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
-	Offline          bool         `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"` // the cluster's mode; valid only together with backup_checkpoint
-	Holds            []*ScanHold  `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`      // of all nodes; held_instant is their minimum
-	Quotas           *QuotaStates `protobuf:"bytes,15,opt,name=quotas,proto3" json:"quotas,omitempty"`    // absent if the driver has not read the quotas yet
+	Offline          bool         `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"`                      // the cluster's mode; valid only together with backup_checkpoint
+	Holds            []*ScanHold  `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`                           // of all nodes; held_instant is their minimum
+	Quotas           *QuotaStates `protobuf:"bytes,15,opt,name=quotas,proto3" json:"quotas,omitempty"`                         // absent if the driver has not read the quotas yet
+	WantMarks        bool         `protobuf:"varint,16,opt,name=want_marks,json=wantMarks,proto3" json:"want_marks,omitempty"` // the full report must list the dormant replicas too
+	Wake             []uint64     `protobuf:"varint,17,rep,packed,name=wake,proto3" json:"wake,omitempty"`                     // ranges whose dormant replicas must hold an election
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
 
 func (x *NodeReportReply) Reset() {
 	*x = NodeReportReply{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1968,7 +2244,7 @@ func (x *NodeReportReply) String() string {
 func (*NodeReportReply) ProtoMessage() {}
 
 func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1981,7 +2257,7 @@ func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReportReply.ProtoReflect.Descriptor instead.
 func (*NodeReportReply) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *NodeReportReply) GetWantFull() bool {
@@ -2082,6 +2358,20 @@ func (x *NodeReportReply) GetQuotas() *QuotaStates {
 	return nil
 }
 
+func (x *NodeReportReply) GetWantMarks() bool {
+	if x != nil {
+		return x.WantMarks
+	}
+	return false
+}
+
+func (x *NodeReportReply) GetWake() []uint64 {
+	if x != nil {
+		return x.Wake
+	}
+	return nil
+}
+
 // QuotaSet holds all quotas. It is stored in the system range.
 type QuotaSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2092,7 +2382,7 @@ type QuotaSet struct {
 
 func (x *QuotaSet) Reset() {
 	*x = QuotaSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2104,7 +2394,7 @@ func (x *QuotaSet) String() string {
 func (*QuotaSet) ProtoMessage() {}
 
 func (x *QuotaSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2117,7 +2407,7 @@ func (x *QuotaSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaSet.ProtoReflect.Descriptor instead.
 func (*QuotaSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *QuotaSet) GetQuotas() []*Quota {
@@ -2137,7 +2427,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2149,7 +2439,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2162,7 +2452,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Quota) GetPrefix() []byte {
@@ -2192,7 +2482,7 @@ type QuotaStates struct {
 
 func (x *QuotaStates) Reset() {
 	*x = QuotaStates{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2204,7 +2494,7 @@ func (x *QuotaStates) String() string {
 func (*QuotaStates) ProtoMessage() {}
 
 func (x *QuotaStates) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2217,7 +2507,7 @@ func (x *QuotaStates) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaStates.ProtoReflect.Descriptor instead.
 func (*QuotaStates) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *QuotaStates) GetPrefixes() []*QuotaState {
@@ -2246,7 +2536,7 @@ type QuotaState struct {
 
 func (x *QuotaState) Reset() {
 	*x = QuotaState{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2258,7 +2548,7 @@ func (x *QuotaState) String() string {
 func (*QuotaState) ProtoMessage() {}
 
 func (x *QuotaState) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2271,7 +2561,7 @@ func (x *QuotaState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaState.ProtoReflect.Descriptor instead.
 func (*QuotaState) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *QuotaState) GetPrefix() []byte {
@@ -2314,7 +2604,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2326,7 +2616,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2339,7 +2629,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -2370,7 +2660,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2382,7 +2672,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2395,7 +2685,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -2443,7 +2733,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2455,7 +2745,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2468,7 +2758,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -2495,7 +2785,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2507,7 +2797,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2520,7 +2810,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -2547,7 +2837,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2559,7 +2849,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2572,7 +2862,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -2610,7 +2900,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2622,7 +2912,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2635,7 +2925,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -2728,7 +3018,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2740,7 +3030,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2753,7 +3043,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Rule) GetName() string {
@@ -2840,7 +3130,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2852,7 +3142,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2865,7 +3155,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -2943,7 +3233,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2955,7 +3245,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2968,7 +3258,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -2996,7 +3286,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[31]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3008,7 +3298,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[31]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3021,7 +3311,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -3065,7 +3355,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[32]
+	mi := &file_proto_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3077,7 +3367,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[32]
+	mi := &file_proto_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3090,7 +3380,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -3189,7 +3479,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[33]
+	mi := &file_proto_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3201,7 +3491,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[33]
+	mi := &file_proto_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3214,7 +3504,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -3261,7 +3551,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[34]
+	mi := &file_proto_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3273,7 +3563,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[34]
+	mi := &file_proto_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3286,7 +3576,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -3502,7 +3792,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"ReplicaLag\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xc0\x06\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xe3\a\n" +
 	"\n" +
 	"NodeReport\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -3532,8 +3822,33 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\runfit_to_lead\x18\x16 \x01(\bR\vunfitToLead\x12#\n" +
 	"\rwants_version\x18\x1e \x01(\x04R\fwantsVersion\x12)\n" +
 	"\x10queues_snapshots\x18\x1f \x01(\bR\x0fqueuesSnapshots\x12-\n" +
-	"\x05holds\x18  \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holdsB\x11\n" +
-	"\x0f_access_version\"d\n" +
+	"\x05holds\x18  \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holds\x12\x14\n" +
+	"\x05marks\x18! \x03(\fR\x05marks\x12\x1a\n" +
+	"\bunmarked\x18\" \x03(\x04R\bunmarked\x12\x1d\n" +
+	"\n" +
+	"with_marks\x18# \x01(\bR\twithMarks\x12\x1b\n" +
+	"\tall_marks\x18$ \x03(\fR\ballMarks\x123\n" +
+	"\bdormancy\x18% \x01(\v2\x17.flotilla.meta.DormancyR\bdormancyB\x11\n" +
+	"\x0f_access_version\"\x9b\x01\n" +
+	"\bDormancy\x12\x16\n" +
+	"\x06loaded\x18\x01 \x01(\rR\x06loaded\x12\x18\n" +
+	"\adormant\x18\x02 \x01(\rR\adormant\x12\x14\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\x12(\n" +
+	"\x10loads_per_second\x18\x04 \x01(\x01R\x0eloadsPerSecond\x12\x1d\n" +
+	"\n" +
+	"over_limit\x18\x05 \x01(\bR\toverLimit\"\xa4\x01\n" +
+	"\x13CompareMarksRequest\x12\x1c\n" +
+	"\ttimestamp\x18\x01 \x01(\x06R\ttimestamp\x12 \n" +
+	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1a\n" +
+	"\bposition\x18\x03 \x01(\x04R\bposition\x12\x1b\n" +
+	"\trange_ids\x18\x04 \x03(\x04R\brangeIds\x12\x14\n" +
+	"\x05terms\x18\x05 \x03(\x04R\x05terms\"\x9a\x01\n" +
+	"\x11CompareMarksReply\x12 \n" +
+	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x1a\n" +
+	"\bposition\x18\x02 \x01(\x04R\bposition\x12\x1b\n" +
+	"\treset_all\x18\x03 \x01(\bR\bresetAll\x12\x16\n" +
+	"\x06loaded\x18\x04 \x03(\x04R\x06loaded\x12\x12\n" +
+	"\x04same\x18\x05 \x03(\bR\x04same\"d\n" +
 	"\bScanHold\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
@@ -3543,7 +3858,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
-	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xb3\x05\n" +
+	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xe6\x05\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
@@ -3559,7 +3874,10 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x11backup_checkpoint\x18\f \x01(\x04H\x01R\x10backupCheckpoint\x88\x01\x01\x12\x18\n" +
 	"\aoffline\x18\r \x01(\bR\aoffline\x12-\n" +
 	"\x05holds\x18\x0e \x03(\v2\x17.flotilla.meta.ScanHoldR\x05holds\x122\n" +
-	"\x06quotas\x18\x0f \x01(\v2\x1a.flotilla.meta.QuotaStatesR\x06quotasB\v\n" +
+	"\x06quotas\x18\x0f \x01(\v2\x1a.flotilla.meta.QuotaStatesR\x06quotas\x12\x1d\n" +
+	"\n" +
+	"want_marks\x18\x10 \x01(\bR\twantMarks\x12\x12\n" +
+	"\x04wake\x18\x11 \x03(\x04R\x04wakeB\v\n" +
 	"\t_standingB\x14\n" +
 	"\x12_backup_checkpoint\"8\n" +
 	"\bQuotaSet\x12,\n" +
@@ -3727,48 +4045,51 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_proto_metapb_meta_proto_goTypes = []any{
-	(ReplicaRole)(0),          // 0: flotilla.meta.ReplicaRole
-	(MergePhase)(0),           // 1: flotilla.meta.MergePhase
-	(Mode)(0),                 // 2: flotilla.meta.Mode
-	(OrderKind)(0),            // 3: flotilla.meta.OrderKind
-	(NodeStanding)(0),         // 4: flotilla.meta.NodeStanding
-	(*Replica)(nil),           // 5: flotilla.meta.Replica
-	(*RangeDescriptor)(nil),   // 6: flotilla.meta.RangeDescriptor
-	(*FormerKeyspaces)(nil),   // 7: flotilla.meta.FormerKeyspaces
-	(*TermStart)(nil),         // 8: flotilla.meta.TermStart
-	(*Account)(nil),           // 9: flotilla.meta.Account
-	(*Contest)(nil),           // 10: flotilla.meta.Contest
-	(*MergeMark)(nil),         // 11: flotilla.meta.MergeMark
-	(*RangeStats)(nil),        // 12: flotilla.meta.RangeStats
-	(*AppliedState)(nil),      // 13: flotilla.meta.AppliedState
-	(*RangeMode)(nil),         // 14: flotilla.meta.RangeMode
-	(*ConfState)(nil),         // 15: flotilla.meta.ConfState
-	(*NodeDescriptor)(nil),    // 16: flotilla.meta.NodeDescriptor
-	(*RangeFact)(nil),         // 17: flotilla.meta.RangeFact
-	(*ReplicaLag)(nil),        // 18: flotilla.meta.ReplicaLag
-	(*NodeReport)(nil),        // 19: flotilla.meta.NodeReport
-	(*ScanHold)(nil),          // 20: flotilla.meta.ScanHold
-	(*Session)(nil),           // 21: flotilla.meta.Session
-	(*NodeReportReply)(nil),   // 22: flotilla.meta.NodeReportReply
-	(*QuotaSet)(nil),          // 23: flotilla.meta.QuotaSet
-	(*Quota)(nil),             // 24: flotilla.meta.Quota
-	(*QuotaStates)(nil),       // 25: flotilla.meta.QuotaStates
-	(*QuotaState)(nil),        // 26: flotilla.meta.QuotaState
-	(*AccessList)(nil),        // 27: flotilla.meta.AccessList
-	(*AccessEntry)(nil),       // 28: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),       // 29: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),     // 30: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),       // 31: flotilla.meta.AccessToken
-	(*Order)(nil),             // 32: flotilla.meta.Order
-	(*Rule)(nil),              // 33: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),  // 34: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),           // 35: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil), // 36: flotilla.meta.PlacementSettings
-	(*Hello)(nil),             // 37: flotilla.meta.Hello
-	(*Beginning)(nil),         // 38: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),    // 39: flotilla.meta.SnapshotHeader
+	(ReplicaRole)(0),            // 0: flotilla.meta.ReplicaRole
+	(MergePhase)(0),             // 1: flotilla.meta.MergePhase
+	(Mode)(0),                   // 2: flotilla.meta.Mode
+	(OrderKind)(0),              // 3: flotilla.meta.OrderKind
+	(NodeStanding)(0),           // 4: flotilla.meta.NodeStanding
+	(*Replica)(nil),             // 5: flotilla.meta.Replica
+	(*RangeDescriptor)(nil),     // 6: flotilla.meta.RangeDescriptor
+	(*FormerKeyspaces)(nil),     // 7: flotilla.meta.FormerKeyspaces
+	(*TermStart)(nil),           // 8: flotilla.meta.TermStart
+	(*Account)(nil),             // 9: flotilla.meta.Account
+	(*Contest)(nil),             // 10: flotilla.meta.Contest
+	(*MergeMark)(nil),           // 11: flotilla.meta.MergeMark
+	(*RangeStats)(nil),          // 12: flotilla.meta.RangeStats
+	(*AppliedState)(nil),        // 13: flotilla.meta.AppliedState
+	(*RangeMode)(nil),           // 14: flotilla.meta.RangeMode
+	(*ConfState)(nil),           // 15: flotilla.meta.ConfState
+	(*NodeDescriptor)(nil),      // 16: flotilla.meta.NodeDescriptor
+	(*RangeFact)(nil),           // 17: flotilla.meta.RangeFact
+	(*ReplicaLag)(nil),          // 18: flotilla.meta.ReplicaLag
+	(*NodeReport)(nil),          // 19: flotilla.meta.NodeReport
+	(*Dormancy)(nil),            // 20: flotilla.meta.Dormancy
+	(*CompareMarksRequest)(nil), // 21: flotilla.meta.CompareMarksRequest
+	(*CompareMarksReply)(nil),   // 22: flotilla.meta.CompareMarksReply
+	(*ScanHold)(nil),            // 23: flotilla.meta.ScanHold
+	(*Session)(nil),             // 24: flotilla.meta.Session
+	(*NodeReportReply)(nil),     // 25: flotilla.meta.NodeReportReply
+	(*QuotaSet)(nil),            // 26: flotilla.meta.QuotaSet
+	(*Quota)(nil),               // 27: flotilla.meta.Quota
+	(*QuotaStates)(nil),         // 28: flotilla.meta.QuotaStates
+	(*QuotaState)(nil),          // 29: flotilla.meta.QuotaState
+	(*AccessList)(nil),          // 30: flotilla.meta.AccessList
+	(*AccessEntry)(nil),         // 31: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),         // 32: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),       // 33: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),         // 34: flotilla.meta.AccessToken
+	(*Order)(nil),               // 35: flotilla.meta.Order
+	(*Rule)(nil),                // 36: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),    // 37: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),             // 38: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil),   // 39: flotilla.meta.PlacementSettings
+	(*Hello)(nil),               // 40: flotilla.meta.Hello
+	(*Beginning)(nil),           // 41: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),      // 42: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
@@ -3788,33 +4109,34 @@ var file_proto_metapb_meta_proto_depIdxs = []int32{
 	18, // 14: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
 	16, // 15: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
 	17, // 16: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	38, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
-	20, // 18: flotilla.meta.NodeReport.holds:type_name -> flotilla.meta.ScanHold
-	32, // 19: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
-	16, // 20: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	6,  // 21: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	4,  // 22: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	27, // 23: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
-	20, // 24: flotilla.meta.NodeReportReply.holds:type_name -> flotilla.meta.ScanHold
-	25, // 25: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
-	24, // 26: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
-	26, // 27: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
-	26, // 28: flotilla.meta.QuotaStates.short_history:type_name -> flotilla.meta.QuotaState
-	28, // 29: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	29, // 30: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	31, // 31: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	30, // 32: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	3,  // 33: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	33, // 34: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	38, // 35: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	6,  // 36: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	13, // 37: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	8,  // 38: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	39, // [39:39] is the sub-list for method output_type
-	39, // [39:39] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	41, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	23, // 18: flotilla.meta.NodeReport.holds:type_name -> flotilla.meta.ScanHold
+	20, // 19: flotilla.meta.NodeReport.dormancy:type_name -> flotilla.meta.Dormancy
+	35, // 20: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	16, // 21: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	6,  // 22: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	4,  // 23: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
+	30, // 24: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	23, // 25: flotilla.meta.NodeReportReply.holds:type_name -> flotilla.meta.ScanHold
+	28, // 26: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
+	27, // 27: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
+	29, // 28: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
+	29, // 29: flotilla.meta.QuotaStates.short_history:type_name -> flotilla.meta.QuotaState
+	31, // 30: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	32, // 31: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	34, // 32: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	33, // 33: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	3,  // 34: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	36, // 35: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	41, // 36: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	6,  // 37: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	13, // 38: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	8,  // 39: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	40, // [40:40] is the sub-list for method output_type
+	40, // [40:40] is the sub-list for method input_type
+	40, // [40:40] is the sub-list for extension type_name
+	40, // [40:40] is the sub-list for extension extendee
+	0,  // [0:40] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -3824,15 +4146,15 @@ func file_proto_metapb_meta_proto_init() {
 	}
 	file_proto_metapb_meta_proto_msgTypes[11].OneofWrappers = []any{}
 	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[17].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[29].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[20].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[32].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   35,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

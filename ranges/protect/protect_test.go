@@ -25,7 +25,8 @@ func TestAHoldReachesOtherNodesInTimeAndNeverLapses(t *testing.T) {
 		t.Run(fmt.Sprint(window), func(t *testing.T) {
 			for phase := int64(0); phase < reportEvery*reportEvery/tick; phase += tick {
 				clock := &wallClock{now: start}
-				serving, other := New(clock, window, time.Minute, time.Hour), New(clock, window, time.Minute, time.Hour)
+				serving := New(clock, window, time.Minute, time.Hour)
+				other := New(clock, window, time.Minute, time.Hour)
 				snapshot := hlc.New(start, 0)
 				var atDriver []*metapb.ScanHold
 				for age := int64(0); age < 3*window.Milliseconds(); age += tick {
@@ -39,7 +40,8 @@ func TestAHoldReachesOtherNodesInTimeAndNeverLapses(t *testing.T) {
 					if age%touchEvery == 0 {
 						serving.RecordScan(nil, nil, snapshot)
 					}
-					if age >= window.Milliseconds() && other.Oldest([]byte("a"), []byte("b"), false) != snapshot {
+					held := other.Oldest(nil, []byte("z"), false)
+					if age >= window.Milliseconds() && held != snapshot {
 						t.Fatalf("phase %d: the snapshot is unprotected after %d ms", phase, age)
 					}
 				}

@@ -115,6 +115,7 @@ func New(cfg Config) *Service {
 func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterAdminServer(g, a)
 	adminpb.RegisterRolloutServer(g, rolloutService{table: a.table})
+	adminpb.RegisterMarksServer(g, marksService{table: a.table})
 	adminpb.RegisterRecoveryServer(g, newRecoveryService(a))
 	adminpb.RegisterAccessServer(g, a)
 	adminpb.RegisterCopiesServer(g, a)

@@ -34,10 +34,11 @@ type lookupCache struct {
 }
 
 type cachedRange struct {
-	desc   []byte // encoded, which takes a fifth of the memory
-	end    string
-	leader uint64
-	at     time.Time
+	desc    []byte // encoded, which takes a fifth of the memory
+	end     string
+	leader  uint64
+	dormant bool
+	at      time.Time
 }
 
 func (r cachedRange) size(start string) int {
@@ -55,7 +56,10 @@ func (c *lookupCache) add(reply *adminpb.LookupReply, now time.Time) {
 			continue
 		}
 		start := string(d.GetStart())
-		r := cachedRange{desc: desc, end: string(d.GetEnd()), leader: info.GetLeaderNode(), at: now}
+		r := cachedRange{
+			desc: desc, end: string(d.GetEnd()), leader: info.GetLeaderNode(), at: now,
+			dormant: info.GetDormant(),
+		}
 		for at, old, ok := c.before(r.end); ok && old.end > start; at, old, ok = c.before(r.end) {
 			c.remove(at)
 		}
@@ -100,7 +104,9 @@ func (c *lookupCache) find(r *adminpb.LookupRequest, after time.Time) (found []*
 			proto.Unmarshal(cached.desc, d) != nil {
 			break
 		}
-		found = append(found, &adminpb.RangeInfo{Descriptor_: d, LeaderNode: cached.leader})
+		found = append(found, &adminpb.RangeInfo{
+			Descriptor_: d, LeaderNode: cached.leader, Dormant: cached.dormant,
+		})
 		if r.GetReverse() {
 			if key = d.GetStart(); len(r.GetEnd()) == 0 || bytes.Compare(key, r.GetEnd()) <= 0 {
 				break

@@ -161,7 +161,11 @@ func (a *Service) verify(ctx context.Context, reply *adminpb.StatusReply, withSu
 		id := ids.NodeID(s.GetNode().GetNodeId())
 		switch p := probes[id]; {
 		case p.reply != nil:
-			led += uint64(mergeLocalStatus(reply, s, p.reply))
+			leaders := mergeLocalStatus(reply, s, p.reply)
+			if s.GetDormancy().GetDormant() > 0 { // leaders may have slept since the driver counted
+				leaders = max(leaders, s.GetLeaders())
+			}
+			led += uint64(leaders)
 			a.late.note(s, time.Now())
 			helpers = append(helpers, id)
 			// The node responds, but its support has lapsed. Unless it has just resumed or its disk
@@ -178,6 +182,9 @@ func (a *Service) verify(ctx context.Context, reply *adminpb.StatusReply, withSu
 	}
 	a.explainRefused(reply)
 	led += a.verifyUnreachable(ctx, reply, absent, helpers, back)
+	if reply.GetDormant() > 0 { // a range that has just woken counts twice, and must hide no other
+		led = min(led+reply.GetDormant(), reply.GetRanges()-reply.GetLeaderless())
+	}
 	return reply.GetRanges() - min(reply.GetRanges(), led)
 }
 
@@ -238,7 +245,7 @@ func mergeLocalStatus(
 	reply *adminpb.StatusReply, s *adminpb.NodeStatus, own *adminpb.StatusReply,
 ) uint32 {
 	self, id := own.GetNodes()[0], ids.NodeID(s.GetNode().GetNodeId())
-	s.Support, s.Alarms = self.GetSupport(), self.GetAlarms()
+	s.Support, s.Alarms, s.Dormancy = self.GetSupport(), self.GetAlarms(), self.GetDormancy()
 	full := outOfSpace(own)
 	if full { // the full disk explains these symptoms
 		finding.Remove(reply, func(e finding.Entry) bool {

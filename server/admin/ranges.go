@@ -123,6 +123,7 @@ func (a *Service) localLookup(r *adminpb.LookupRequest) *adminpb.LookupReply {
 		}
 		reply.Ranges = append(reply.Ranges, &adminpb.RangeInfo{
 			Descriptor_: d, LeaderNode: uint64(leader),
+			Dormant: a.table.MarkOf(ids.RangeID(d.GetRangeId())) != "",
 		})
 		if key = d.GetEnd(); bytes.Compare(key, r.GetEnd()) >= 0 {
 			break

@@ -109,6 +109,7 @@ func (a *Service) localReplicas(
 		}
 		if replica, info, ok := a.describe(ctx, id); ok && info.GetDescriptor_() != nil {
 			c.Replica, c.Range = replica, info
+			c.Serves = c.Serves || info.GetDormant() && info.GetLeaderNode() != 0
 		}
 		list = append(list, c)
 	}

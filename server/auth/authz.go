@@ -116,6 +116,7 @@ func NodesOnly(ctx context.Context, method string) bool {
 	return strings.HasPrefix(method, "/"+adminpb.Control_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+adminpb.Contests_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+adminpb.Rollout_ServiceDesc.ServiceName+"/") ||
+		strings.HasPrefix(method, "/"+adminpb.Marks_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+repairpb.Repair_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+rpc.PeerService+"/") || noderpc.IsForwarded(ctx)
 }

@@ -35,7 +35,7 @@ func redact(reply, req any, perms *access.Set) any {
 		for _, info := range r.GetRanges() {
 			if d, ok := clip(info.GetDescriptor_(), perms); ok {
 				out.Ranges = append(out.Ranges, &adminpb.RangeInfo{
-					Descriptor_: d, LeaderNode: info.GetLeaderNode(),
+					Descriptor_: d, LeaderNode: info.GetLeaderNode(), Dormant: info.GetDormant(),
 				})
 			}
 		}
@@ -83,7 +83,7 @@ func redactLookup(
 		covered = covered || d.Holds(req.GetStart()) ||
 			req.GetReverse() && bytes.Equal(d.GetEnd(), req.GetStart())
 		out.Ranges = append(out.Ranges, &adminpb.RangeInfo{
-			Descriptor_: d, LeaderNode: info.GetLeaderNode(),
+			Descriptor_: d, LeaderNode: info.GetLeaderNode(), Dormant: info.GetDormant(),
 		})
 	}
 	if covered || len(r.GetRanges()) == 0 {

@@ -26,6 +26,7 @@
 //	02 range(8) 13                 evidence of divergence             State.PutDivergence
 //	02 range(8) 14                 ingest number                      snapshot install
 //	02 range(8) 15                 last session checkpoint            State.PutCheckpoint
+//	02 range(8) 16                 mark of a dormant replica          State.PutMark
 //	02 range(8) 20                 hard state                         GroupLog
 //	02 range(8) 21                 truncated state: index, term       GroupLog
 //
@@ -85,6 +86,7 @@ const (
 	RangeDivergence   = 0x13
 	RangeIngested     = 0x14
 	RangeCheckpoint   = 0x15
+	RangeMark         = 0x16
 	RangeHardState    = 0x20
 	RangeTruncated    = 0x21
 	RangeLegacyLog    = 0x22

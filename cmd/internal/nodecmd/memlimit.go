@@ -142,6 +142,9 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 	if !fs.Changed("row-cache-size") {
 		c.RowCacheBytes = min(maxRowCacheBytes, limit/rowShare)
 	}
+	if !fs.Changed("max-loaded-replicas") {
+		c.MaxLoadedReplicas = int(limit / defaults.LoadedShare / defaults.LoadedReplicaBytes)
+	}
 	c.EntryCacheBytes = min(defaults.EntryCacheBytes, limit/entryShare)
 	c.MemTableBytes = min(maxMemTableBytes, limit/memTableShare)
 	c.ClientBytes = min(defaults.ClientBytes, limit/clientShare)

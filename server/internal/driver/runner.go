@@ -178,7 +178,7 @@ func (r *Runner) Report(
 		d *placement.Driver, now time.Duration, reply func(*metapb.NodeReportReply, error),
 	) {
 		report := in
-		if ctx.Err() != nil && len(in.GetFacts()) > 0 {
+		if ctx.Err() != nil && len(in.GetFacts())+len(in.GetMarks())+len(in.GetAllMarks()) > 0 {
 			// The node sends these range reports again. A driver that has fallen behind would
 			// never catch up if it handled every copy.
 			report = withoutRanges(in)
@@ -195,6 +195,8 @@ func withoutRanges(r *metapb.NodeReport) *metapb.NodeReport {
 		return true
 	})
 	heartbeat.Facts, heartbeat.Full, heartbeat.Part, heartbeat.More = nil, false, 0, false
+	heartbeat.Marks, heartbeat.Unmarked, heartbeat.AllMarks = nil, nil, nil
+	heartbeat.WithMarks = false
 	return heartbeat
 }
 

@@ -124,6 +124,9 @@ func (c *checker) check(ctx context.Context) error {
 		if live[id] = n.GetLive() && !n.GetDiskStalled(); live[id] && id != c.self {
 			peers = append(peers, id)
 		}
+		if id == c.self && n.GetUnconfirmed() > 0 && !(c.selfOnly && status.GetLeaderless() > 0) {
+			return fmt.Errorf("%d dormant replicas on this node are not known to be up to date yet", n.GetUnconfirmed())
+		}
 	}
 	if err := c.checkPeers(ctx, peers); err != nil {
 		return err
@@ -168,7 +171,7 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []ownRange, err 
 	errGap := errors.New("some ranges have no leader yet")
 	skipGaps := c.selfOnly && v.degraded() // a new driver does not know the lost ranges
 	for next := []byte{kv.SystemPrefix}; !bytes.Equal(next, []byte{kv.EndPrefix}); {
-		page, err := c.ListRanges(ctx, &adminpb.ListRangesRequest{Start: next})
+		page, err := c.ListRanges(ctx, &adminpb.ListRangesRequest{Start: next, FoldDormant: true})
 		if err != nil {
 			return nil, fmt.Errorf("cannot list the ranges: %s", noderpc.ErrorText(err))
 		}
@@ -178,12 +181,12 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []ownRange, err 
 			}
 			return nil, errGap
 		}
+		var gap bool
+		if next, gap = coveredBy(page, next); gap && !skipGaps {
+			return nil, errGap
+		}
 		for _, r := range page.GetRanges() {
 			d := r.GetDescriptor_()
-			if bytes.Compare(d.GetStart(), next) > 0 && !skipGaps {
-				return nil, errGap
-			}
-			next = d.GetEnd()
 			switch {
 			case !c.selfOnly:
 				err = checkSpare(v, r)
@@ -196,12 +199,24 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []ownRange, err 
 				return nil, err
 			}
 			id, set := d.GetRangeId(), sets.of(d)
-			if slices.Contains(set.nodes, c.self) && !c.caughtUp[id] {
+			if slices.Contains(set.nodes, c.self) && !c.caughtUp[id] && !r.GetDormant() {
 				own = append(own, ownRange{id: id, voters: set})
 			}
 		}
 	}
 	return own, nil
+}
+
+// coveredBy returns where a page that was requested from start ends, and whether it has a gap.
+func coveredBy(page *adminpb.ListRangesReply, start []byte) (end []byte, gap bool) {
+	if folded := page.GetFolded(); folded != nil {
+		return folded.GetEnd(), folded.GetGap()
+	}
+	for _, r := range page.GetRanges() {
+		gap = gap || bytes.Compare(r.GetDescriptor_().GetStart(), start) > 0
+		start = r.GetDescriptor_().GetEnd()
+	}
+	return start, gap
 }
 
 // checkSpare checks that a range can spare a node.

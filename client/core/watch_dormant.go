@@ -1,0 +1,81 @@
+package core
+
+import (
+	"bytes"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// One segment can cover thousands of adjacent dormant ranges that a node holds (proto/kv/watch.go).
+// A watch then costs in proportion to the ranges that are in use. When a range wakes, its segment
+// splits around it, and the parts are joined again after it has gone to sleep.
+//
+// The cache says which ranges are dormant. A wrong hint costs a round trip, and the node's response
+// corrects it.
+
+// reach returns how far one subscription at e's leader can cover p, which starts in e.
+func (c *Core) reach(p *segment, e *entry) (end []byte) {
+	p.ranges, end = 1, e.end()
+	if !e.dormant {
+		return end
+	}
+	c.cache.overlapping(end, p.end, func(next *entry) bool {
+		if !next.dormant || next.suspect || !next.holds(e.leader) || !bytes.Equal(next.start, end) {
+			return false
+		}
+		p.ranges, end = p.ranges+1, next.end()
+		return p.ranges < kv.MaxDormantRanges
+	})
+	return end
+}
+
+// noteDormancy records whether dormant replicas serve a subscription, from its first response.
+func (c *Core) noteDormancy(p *segment, r *kv.Response) {
+	if p.joined {
+		return
+	}
+	p.dormant = r.Count == kv.Dormant
+	if e := c.cache.find(p.start, false); e != nil {
+		e.dormant = p.dormant
+	}
+}
+
+// splitAtAwake handles the end of a subscription, if one of its ranges is not dormant after all.
+// It returns false if the segment must be retried like any other.
+func (c *Core) splitAtAwake(now time.Duration, p *segment, r *kv.Response) bool {
+	if r.Code != kv.CodeWrongRange {
+		return false
+	}
+	key := p.start
+	if r.Count == kv.Dormant {
+		key = r.ResumeKey
+	}
+	e := c.cache.find(key, false)
+	if e == nil || !e.dormant {
+		return false
+	}
+	// Each such response clears a hint, so the segment needs no backoff.
+	e.dormant = false
+	c.route(now, p)
+	return true
+}
+
+// joinsDormant reports whether p's subscription can take over that of its successor q. The result
+// resumes at the lower of their versions, so neither may have received a change above that.
+func (c *Core) joinsDormant(p, q *segment) bool {
+	if !p.dormant || !q.dormant || p.ranges+q.ranges > kv.MaxDormantRanges ||
+		max(p.changed, q.changed) > min(p.at, q.at) {
+		return false
+	}
+	held := true
+	if p.feed != q.feed {
+		next := q.start
+		c.cache.overlapping(q.start, q.end, func(e *entry) bool {
+			held, next = bytes.Compare(e.start, next) <= 0 && e.holds(p.feed.node), e.end()
+			return held
+		})
+		held = held && bytes.Compare(next, q.end) >= 0
+	}
+	return held
+}

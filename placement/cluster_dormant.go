@@ -1,0 +1,394 @@
+package placement
+
+import (
+	"cmp"
+	"math/bits"
+	"slices"
+	"time"
+
+	"github.com/tidwall/btree"
+
+	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/dormant"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// A dormant range has no leader to report on it. Instead each replica reports its mark, and the
+// driver records which voters have confirmed the mark of the newest term.
+//
+//   - The range is available if a majority has confirmed and a majority lives. No later leader can
+//     have existed then, so a stale mark never counts as a healthy range.
+//   - A voter that has not confirmed counts as behind. If its node lives, the driver has the range
+//     woken, and Raft catches the voter up, or finds that its disk was rolled back.
+//   - A node with the mark of a replica that the range has dropped is told to wake it. The replica
+//     campaigns, and gets its removal notice.
+//
+// Checkers and schedulers plan for a dormant range as for any other. Its leader field names the node
+// that gets the commands, and a command wakes the range there. The range is not among that node's
+// leaders, so neither a drain nor leader balancing wakes anything.
+
+const (
+	// maxWakes limits the ranges that one reply wakes.
+	maxWakes = 128
+	// wakeAgainAfter is the pause between passes over a replica set that needs waking.
+	wakeAgainAfter = 5 * time.Second
+	// presumeFor is how long voters have to confirm a new mark before they count as behind. They
+	// unload together, but report at different moments.
+	presumeFor = 5 * time.Second
+)
+
+// sleep is the state of a dormant range. Its sets have a bit for each position in the descriptor.
+type sleep struct {
+	dormant   bool
+	confirmed uint16
+	// doubted holds the voters in confirmed that must report the mark again, or for the first time.
+	doubted uint16
+}
+
+// nodeMarks is the driver's view of a node's dormant replicas.
+type nodeMarks struct {
+	// owed is set until this incarnation has listed all its marks. No confirmation counts meanwhile.
+	owed        bool
+	incarnation uint64
+	confirmed   int // the ranges that have its bit
+	unconfirmed int // the dormant ranges in which it does not count, as of their last review
+
+	obsolete []uint64                       // ranges to wake, because its mark is out of date
+	waking   btree.Map[uint64, *replicaSet] // the sets that it must wake, by ID
+	reported *metapb.Dormancy
+}
+
+// presumption is a mark for which some voters are only presumed to have confirmed.
+type presumption struct {
+	id    ids.RangeID
+	term  ids.Term
+	until time.Duration
+}
+
+// bitOf returns the bit of a node's replica, or 0 if it has none.
+func (r *rangeState) bitOf(n ids.NodeID) uint16 {
+	for i, p := range r.desc.GetReplicas() {
+		if ids.NodeID(p.GetNodeId()) == n {
+			return 1 << i
+		}
+	}
+	return 0
+}
+
+// confirms reports whether n counts as having the mark of the dormant range r.
+func (n *node) confirms(r *rangeState) bool {
+	return r.confirmed&r.bitOf(n.id) != 0 &&
+		(!n.marks.owed || canary.On(canary.RestartKeepsConfirmations))
+}
+
+// lacksMark reports whether a voter of a dormant range may be out of date.
+func (c *cluster) lacksMark(r *rangeState, p *metapb.Replica) bool {
+	return r.dormant && !c.node(ids.NodeID(p.GetNodeId())).confirms(r)
+}
+
+// sleepHealth is the part of health that concerns a dormant range.
+type sleepHealth struct {
+	dormant bool
+	// doubtful means that no majority has confirmed the mark, which may therefore be obsolete.
+	doubtful  bool
+	available bool
+	// waker is the node that must wake the range for a live voter that has not confirmed, or 0.
+	waker ids.NodeID
+	// lacking has a bit for each voter that has not confirmed, in the order of their node IDs.
+	lacking uint16
+}
+
+// assessSleep must use only those properties of r that setKey encodes.
+func (c *cluster) assessSleep(r *rangeState) sleepHealth {
+	h, voters := sleepHealth{dormant: true}, r.desc.GetReplicas()
+	var live, confirmed int
+	var behind bool
+	for _, p := range voters {
+		n := c.node(ids.NodeID(p.GetNodeId()))
+		alive := n.phase >= phaseLive
+		live += boolToInt(alive)
+		if !n.confirms(r) {
+			behind = behind || alive && !n.marks.owed
+			h.lacking |= 1 << countBelow(voters, n.id)
+			continue
+		}
+		if confirmed++; alive && h.waker != r.leader && (n.id == r.leader || n.id > h.waker) {
+			h.waker = n.id
+		}
+	}
+	h.doubtful = 2*confirmed <= len(voters) && !canary.On(canary.DriverTrustsOneMark)
+	h.available = !h.doubtful && 2*live > len(voters)
+	if !behind || 2*live <= len(voters) {
+		h.waker = 0
+	}
+	return h
+}
+
+func countBelow(voters []*metapb.Replica, n ids.NodeID) (count int) {
+	for _, p := range voters {
+		count += boolToInt(ids.NodeID(p.GetNodeId()) < n)
+	}
+	return count
+}
+
+// tallySleep is the part of tally for a set of dormant ranges, of which so many are added.
+func (c *cluster) tallySleep(s *replicaSet, ranges int) {
+	h := s.health.sleep
+	c.dormant += ranges * boolToInt(h.available)
+	c.doubtful += ranges * boolToInt(h.doubtful)
+	for rest := h.lacking; rest != 0; rest &= rest - 1 {
+		s.nodes[bits.TrailingZeros16(rest)].marks.unconfirmed += ranges
+	}
+	index := func(sets *btree.Map[uint64, *replicaSet]) {
+		if ranges > 0 {
+			sets.Set(s.id, s)
+		} else {
+			sets.Delete(s.id)
+		}
+	}
+	if !h.available {
+		c.stranded += ranges
+		index(&c.strandedSets)
+	}
+	if h.waker != 0 {
+		index(&c.node(h.waker).marks.waking)
+	}
+}
+
+// setConfirmed replaces r.confirmed. The caller must review r.
+func (c *cluster) setConfirmed(r *rangeState, confirmed uint16) {
+	for changed := r.confirmed ^ confirmed; changed != 0; changed &= changed - 1 {
+		i := bits.TrailingZeros16(changed)
+		n := c.node(ids.NodeID(r.desc.GetReplicas()[i].GetNodeId()))
+		n.marks.confirmed += 2*int(confirmed>>i&1) - 1
+	}
+	r.confirmed, r.doubted = confirmed, r.doubted&confirmed
+}
+
+// unconfirm takes voters out of r.confirmed.
+func (c *cluster) unconfirm(r *rangeState, voters uint16) {
+	if r.confirmed&voters != 0 {
+		c.setConfirmed(r, r.confirmed&^voters)
+		c.review(r)
+	}
+}
+
+// endSleep forgets r's mark, because next supersedes its descriptor or has a later term. A node
+// that next does not list would keep its mark forever, so it must wake the replica.
+func (c *cluster) endSleep(r *rangeState, next *metapb.RangeDescriptor) {
+	if !r.dormant {
+		return
+	}
+	for i, p := range r.desc.GetReplicas() {
+		if r.confirmed&(1<<i) != 0 && next.ReplicaOn(p.GetNodeId()) == nil {
+			c.node(ids.NodeID(p.GetNodeId())).wakeObsolete(r.id())
+		}
+	}
+	c.setConfirmed(r, 0)
+	c.setLeader(r, 0, r.term)
+	r.dormant = false
+}
+
+func (n *node) wakeObsolete(id ids.RangeID) {
+	n.marks.obsolete = append(n.marks.obsolete, uint64(id))
+}
+
+// applyMarks merges the marks of a report into the directory. Malformed ones are ignored.
+func (c *cluster) applyMarks(n *node, r *metapb.NodeReport) {
+	if r.GetWithMarks() && r.GetPart() == 0 {
+		n.marks.obsolete = nil
+		c.eachConfirmed(n, func(r *rangeState, bit uint16) { r.doubted |= bit })
+	}
+	for i, list := range [...][][]byte{r.GetAllMarks(), r.GetMarks()} {
+		for _, data := range list {
+			if m, err := dormant.Parse(data); err == nil {
+				c.applyMark(n, m, i > 0)
+			}
+		}
+	}
+	for _, id := range r.GetUnmarked() {
+		if r := c.dir.byID[ids.RangeID(id)]; r != nil {
+			c.unconfirm(r, r.bitOf(n.id))
+		}
+	}
+}
+
+// eachConfirmed visits the ranges that have n's bit.
+func (c *cluster) eachConfirmed(n *node, visit func(r *rangeState, bit uint16)) {
+	left := n.marks.confirmed
+	n.holds.Scan(func(id ids.RangeID) bool {
+		if r := c.dir.byID[id]; r.confirmed&r.bitOf(n.id) != 0 {
+			left--
+			visit(r, r.bitOf(n.id))
+		}
+		return left > 0
+	})
+}
+
+// oweMarks suspends the confirmations of a node that has restarted: it may have lost marks.
+func (c *cluster) oweMarks(n *node, incarnation uint64) {
+	if incarnation <= n.marks.incarnation {
+		return
+	}
+	if n.marks.incarnation = incarnation; !n.marks.owed {
+		n.marks.owed, n.wantFull = true, true
+		c.reviewMarksOf(n)
+	}
+	n.partialReport = fullReport{}
+}
+
+// marksListed ends a node's full report of its marks.
+func (c *cluster) marksListed(n *node) {
+	if !canary.On(canary.RestartKeepsConfirmations) {
+		c.eachConfirmed(n, func(r *rangeState, bit uint16) { c.unconfirm(r, r.doubted&bit) })
+	}
+	n.marks.owed = false
+	c.reviewMarksOf(n)
+}
+
+func (c *cluster) reviewMarksOf(n *node) {
+	if c.dormant+c.stranded > 0 {
+		c.reviewOf(n)
+		c.nodesChanged()
+	}
+}
+
+// applyMark merges one mark. recent is set if the node has just unloaded the replica.
+func (c *cluster) applyMark(from *node, m dormant.Mark, recent bool) {
+	h := m.Header()
+	r := c.dir.byID[h.Range]
+	if r != nil && (h.Generation < r.generation() || h.Term < r.term) {
+		// A member is caught up by the leader, or by the one that the driver has elected. A later
+		// term with an older descriptor is a second history, which an election exposes.
+		if bit := r.bitOf(from.id); bit != 0 && h.Term <= r.term && h.Generation <= r.generation() {
+			c.unconfirm(r, bit)
+		} else {
+			from.wakeObsolete(h.Range)
+		}
+		return
+	}
+	newer := r == nil || !r.dormant || h.Term > r.term || h.Generation > r.generation()
+	if newer {
+		if r = c.beginSleep(r, m.Decode(), recent); r == nil {
+			from.wakeObsolete(h.Range)
+			return
+		}
+	}
+	bit := r.bitOf(from.id)
+	if r.doubted &^= bit; newer || r.confirmed&bit == 0 {
+		c.setConfirmed(r, r.confirmed|bit)
+		c.review(r)
+	}
+}
+
+// beginSleep records a mark that is newer than r, which may be nil. It returns nil if other ranges
+// supersede the mark. Otherwise the caller must review the result.
+func (c *cluster) beginSleep(r *rangeState, m *dormant.Contents, recent bool) *rangeState {
+	if r == nil || m.Generation > r.generation() {
+		if r = c.applyDescriptor(r, m.Descriptor); r == nil {
+			return nil
+		}
+	}
+	var presumed uint16
+	for i, p := range r.desc.GetReplicas() {
+		// The leader has waited for all voters that were present.
+		n := c.node(ids.NodeID(p.GetNodeId()))
+		if recent && n.phase == phaseStable && (m.Term > r.term || !c.unresponsive(r, p)) {
+			presumed |= 1 << i
+		}
+	}
+	c.setLeader(r, 0, m.Term)
+	delete(c.sched.warmups, r.id())
+	c.observe(r, &metapb.RangeFact{Stats: m.Stats})
+	r.dormant = true
+	if r.bitOf(m.Leader) != 0 {
+		c.setLeader(r, m.Leader, m.Term)
+	}
+	c.setConfirmed(r, presumed)
+	if r.doubted = presumed; presumed != 0 {
+		c.presumptions = append(c.presumptions, presumption{r.id(), r.term, c.now + presumeFor})
+	}
+	return r
+}
+
+// endPresumptions unconfirms the voters that have not reported a new mark in time.
+func (c *cluster) endPresumptions() {
+	for len(c.presumptions) > 0 && c.presumptions[0].until <= c.now {
+		p := c.presumptions[0]
+		if c.presumptions = c.presumptions[1:]; len(c.presumptions) == 0 {
+			c.presumptions = nil
+		}
+		if r := c.dir.byID[p.id]; r != nil && r.term == p.term {
+			c.unconfirm(r, r.doubted)
+		}
+	}
+}
+
+// wakerOf returns the node that should get the next request for a dormant range, or 0 if the range
+// is unavailable. That is its last leader, unless another voter is more fit to lead.
+func (c *cluster) wakerOf(r *rangeState) ids.NodeID {
+	if c.hasNoLeader(r) {
+		return 0
+	}
+	var room [maxVoters]*node
+	voters := room[:0]
+	for _, p := range r.desc.GetReplicas() {
+		voters = append(voters, c.node(ids.NodeID(p.GetNodeId())))
+	}
+	fitness := func(n *node) int {
+		return 4*boolToInt(n.phase >= phaseLive) + 2*boolToInt(n.confirms(r)) + boolToInt(n.mayLead())
+	}
+	spread := func(n *node) uint64 { return (uint64(r.id()) + uint64(n.id)) * 0x9e3779b97f4a7c15 }
+	return slices.MaxFunc(voters, func(a, b *node) int {
+		return cmp.Or(cmp.Compare(fitness(a), fitness(b)), cmp.Compare(r.rank(b), r.rank(a)),
+			cmp.Compare(boolToInt(a.id == r.leader), boolToInt(b.id == r.leader)),
+			cmp.Compare(spread(a), spread(b)))
+	}).id
+}
+
+// reassign gives a dormant range's commands to another voter if its last leader is down or out of
+// date. It reports whether it did, and has then reviewed the range.
+func (c *cluster) reassign(r *rangeState) bool {
+	if n := c.nodes[r.leader]; !r.dormant || n != nil && n.phase >= phaseLive && n.confirms(r) {
+		return false
+	}
+	waker := c.wakerOf(r)
+	if waker == 0 || waker == r.leader {
+		return false
+	}
+	c.setLeader(r, waker, r.term)
+	c.review(r)
+	return true
+}
+
+// wakes returns the ranges that n must wake. A lost reply only delays those of a replica set. An
+// obsolete replica then stays until a snapshot needs its keys, or until the node's next restart.
+func (c *cluster) wakes(n *node) (list []uint64) {
+	if z := n.marks.reported; z != nil && !dormant.HasRoom(int(z.GetLoaded()), int(z.GetLimit())) {
+		return nil
+	}
+	obsolete := n.marks.obsolete
+	count := min(len(obsolete), maxWakes)
+	list, n.marks.obsolete = slices.Clone(obsolete[:count]), obsolete[count:]
+	if count == len(obsolete) {
+		n.marks.obsolete = nil
+	}
+	n.marks.waking.Scan(func(_ uint64, s *replicaSet) bool {
+		if c.now < s.wakeAt {
+			return true
+		}
+		from := s.wakeFrom
+		s.wakeAt, s.wakeFrom = c.now+wakeAgainAfter, member{since: never}
+		s.ranges.Ascend(from, func(m member) bool {
+			if len(list) == maxWakes {
+				s.wakeAt, s.wakeFrom = never, m
+				return false
+			}
+			list = append(list, uint64(m.id))
+			return true
+		})
+		return len(list) < maxWakes
+	})
+	return list
+}

@@ -1,0 +1,312 @@
+package ranges
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/dormant"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+// Dormant replicas. A node with more than Config.MaxLoaded replicas in memory lets the least
+// recently used ranges sleep, and keeps only their marks. Below that limit nothing here takes
+// effect. multiraft/sleep.go has the argument for Raft and leases, and package dormant that for
+// reads. These files have the rest:
+//
+//	dormant.go         loading, and the requests that wait for the election
+//	dormant_unload.go  which ranges may sleep, and why nothing is lost
+//	dormant_limit.go   which ranges do sleep
+//	dormant_due.go     garbage collection and expiry
+//	dormant_read.go    reads that load nothing
+//	dormant_watch.go   watches that load nothing
+//	dormant_report.go  descriptions that load nothing
+//
+// A range has either a Replica in the table or a mark, and Table.mu makes the exchange atomic.
+// Table.replica and Table.find load a dormant replica, so that a caller that knows nothing of marks
+// costs time and not data. Table.loaded and Table.peek do not. Code that holds Table.mu cannot
+// load, and must treat a mark as a replica that is in its way.
+
+// electionWait is how long requests wait for a loaded replica to learn of a leader. After that they
+// are redirected like those for any range without one.
+const electionWait = time.Second
+
+// dormancy is a node's state for dormant replicas.
+type dormancy struct {
+	marks *dormant.Set
+	step  atomic.Uint32 // counts the calls of MaintainDormancy; it is the clock of Replica.touch
+
+	loads, unloads, reads atomic.Uint64
+
+	mu     sync.Mutex
+	waking []waking // in the order of loading
+
+	limit limiter
+	early earlyGC
+}
+
+type waking struct {
+	r     *Replica
+	since time.Duration
+}
+
+// sleeper is a replica's state for sleeping and waking.
+type sleeper struct {
+	usedAt atomic.Uint32 // dormancy.step
+	gcDue  atomic.Int64  // when its oldest garbage can be collected, in Unix milliseconds, or 0
+	// mark is set in a view: a stand-in for a dormant replica, which has no group and serves one
+	// read. It is immutable.
+	mark *dormant.Entry
+
+	waking atomic.Bool // it has been loaded, and has not known a leader since
+	mu     sync.Mutex
+	held   []func()
+}
+
+func (t *Table) openMarks() {
+	t.dormancy.marks = dormant.NewSet(dormant.Config{
+		Self: t.cfg.Node, Incarnation: t.cfg.Store.Identity().Record().Incarnation,
+		Clock: t.cfg.Clock, Compare: t.cfg.CompareMarks,
+		Live: func(n ids.NodeID) bool { return t.host.IsLive(n) },
+		// Without support, nodes that share only dormant ranges would take each other for dead.
+		Want: func(n ids.NodeID, delta int) { t.host.WantSupport(n, delta) },
+	})
+}
+
+// startMarks adds the marks that Start has found, after the other replicas.
+func (t *Table) startMarks(marks []dormant.Mark, loaded []*Replica) error {
+	if a, b := t.dormancy.marks.Fill(marks); a != 0 {
+		return fmt.Errorf("load %v: its span overlaps that of %v", b, a)
+	}
+	for _, r := range loaded {
+		d := r.descriptor()
+		for _, e := range t.dormancy.marks.Within(d.GetStart(), d.GetEnd(), 1) {
+			return fmt.Errorf("load %v: its span overlaps that of %v", r.id, e.Mark.Header().Range)
+		}
+	}
+	return nil
+}
+
+// touch records a use of the replica. It is safe for concurrent use.
+func (r *Replica) touch() {
+	if step := r.table.dormancy.step.Load(); r.sleeper.usedAt.Load() != step {
+		r.sleeper.usedAt.Store(step)
+	}
+}
+
+// loaded returns the replica of a range only if it is in memory.
+func (t *Table) loaded(id ids.RangeID) *Replica {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.mu.byID[id]
+}
+
+// peekID returns the replica of a range, or else its mark, or neither.
+func (t *Table) peekID(id ids.RangeID) (*Replica, *dormant.Entry) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if r := t.mu.byID[id]; r != nil {
+		return r, nil
+	}
+	return nil, t.dormancy.marks.Get(id)
+}
+
+// loadByID returns the replica of a range, or nil. It loads a dormant one, which campaigns at once
+// or after an election timeout. Only a disk error makes it return nil for a dormant replica.
+func (t *Table) loadByID(id ids.RangeID, campaign bool) *Replica {
+	for {
+		r, e := t.peekID(id)
+		if e == nil {
+			return r
+		}
+		if err := t.loadMark(e, campaign); err != nil {
+			t.cfg.Logger.Error("cannot load a dormant replica", "range", id, "error", err)
+			return nil
+		}
+	}
+}
+
+// loadWithin loads the dormant replicas that overlap a span. Those that are obsolete find out when
+// they campaign.
+func (t *Table) loadWithin(start, end []byte) {
+	if canary.On(canary.SnapshotIgnoresMark) {
+		return
+	}
+	for _, e := range t.dormancy.marks.Within(start, end, -1) {
+		t.replica(e.Mark.Header().Range)
+	}
+}
+
+// loadMark replaces a mark with its replica, unless another goroutine has done so.
+func (t *Table) loadMark(e *dormant.Entry, campaign bool) error {
+	// The records do not change while the mark is in the set, and Remove checks that it still is.
+	h := e.Mark.Header()
+	rs, err := t.cfg.Store.State().Replica(h.Range)
+	if err == nil && rs == nil {
+		err = ErrNoReplica
+	}
+	if err != nil {
+		if !t.dormancy.marks.Has(e) {
+			return nil
+		}
+		return err
+	}
+	r := t.fromStore(h.Range, rs)
+	r.sleeper.waking.Store(true)
+	r.sleeper.gcDue.Store(h.GCDue)
+	config := r.groupConfig(campaign)
+	config.Dormant = true
+
+	t.mu.Lock()
+	notify, ok := t.dormancy.marks.Remove(e)
+	if !ok {
+		t.mu.Unlock()
+		return nil
+	}
+	t.mu.byID[r.id] = r
+	t.mu.spans.set(r)
+	// Add the group under the lock, because any goroutine that finds the replica in the table may
+	// remove its group. It fails only if the host is stopping.
+	if g, err := t.host.AddGroup(config); err == nil {
+		if r.raft.Store(g); campaign {
+			g.PrioritizeElection()
+		}
+	}
+	t.mu.Unlock()
+
+	notify()
+	z := &t.dormancy
+	z.loads.Add(1)
+	z.limit.noteLoad(h, t.cfg.Physical.Wall())
+	z.mu.Lock()
+	defer z.mu.Unlock()
+	z.waking = append(z.waking, waking{r, t.cfg.Physical.Monotonic()})
+	return nil
+}
+
+// LoadDormant implements multiraft.Config.LoadDormant.
+func (t *Table) LoadDormant(id ids.RangeID, appended ids.Term) bool {
+	r, e := t.peekID(id)
+	if e == nil || canary.On(canary.CandidateIgnoresMark) && appended == 0 {
+		return r != nil && r.sleeper.waking.Load() // its group is about to start
+	}
+	if e.Mark.Header().Term != appended { // that leader sent the message before it slept
+		t.loadByID(id, false)
+	}
+	return true
+}
+
+// Wake makes dormant ranges hold an election, for the placement driver. It skips those that would
+// take the node far beyond its limit, and returns them.
+func (t *Table) Wake(ranges []uint64) (skipped []uint64) {
+	for i, id := range ranges {
+		if !t.hasRoomToWake() {
+			return ranges[i:]
+		}
+		t.loadByID(ids.RangeID(id), true)
+	}
+	return nil
+}
+
+// loadForRequest loads the replica that a request needs, or returns the response to the request.
+func (t *Table) loadForRequest(e *dormant.Entry) (*Replica, *kv.Response) {
+	// Replicas without a leader cannot sleep, so they would fill the memory during an outage.
+	if !t.hasRoomToWake() && !t.dormancy.marks.MayElect(e) {
+		return nil, &kv.Response{Code: kv.CodeNotLeader}
+	}
+	r := t.loadByID(e.Mark.Header().Range, true)
+	if r == nil {
+		return nil, unavailable("cannot load the range on this node")
+	}
+	return r, nil
+}
+
+// awaitLeader holds f back if the replica has just been loaded, and runs it through Config.Execute
+// once a leader is ready or known, or after electionWait. It returns false if it does not hold f.
+func (r *Replica) awaitLeader(f func()) bool {
+	z := &r.sleeper
+	z.mu.Lock()
+	defer z.mu.Unlock()
+	if !z.waking.Load() {
+		return false
+	}
+	z.held = append(z.held, f)
+	return true
+}
+
+// whenAwake loads a range for a command, and calls f with its replica, or nil, after its election.
+func (t *Table) whenAwake(id ids.RangeID, f func(*Replica)) {
+	r := t.loadByID(id, true)
+	if r != nil {
+		r.touch()
+	}
+	if r == nil || !r.awaitLeader(func() { f(r) }) {
+		f(r)
+	}
+}
+
+// endWaking releases what awaitLeader holds, and reports whether the replica was waking.
+func (r *Replica) endWaking() bool {
+	z := &r.sleeper
+	if !z.waking.Load() {
+		return false
+	}
+	z.mu.Lock()
+	was, held := z.waking.Swap(false), z.held
+	z.held = nil
+	z.mu.Unlock()
+	if len(held) > 0 {
+		r.table.cfg.Execute(func() {
+			for _, f := range held {
+				f()
+			}
+		})
+	}
+	return was
+}
+
+// endElectionWaits gives up on the elections that take too long. The driver must learn of them,
+// because it still counts on the marks.
+func (t *Table) endElectionWaits() {
+	z := &t.dormancy
+	before := t.cfg.Physical.Monotonic() - electionWait - 4*t.cfg.RoundTrip()
+	z.mu.Lock()
+	n := 0
+	for n < len(z.waking) && z.waking[n].since <= before {
+		n++
+	}
+	late := z.waking[:n]
+	z.waking = append([]waking(nil), z.waking[n:]...)
+	z.mu.Unlock()
+	for _, w := range late {
+		if w.r.endWaking() {
+			w.r.onWorker(w.r.reportUnmarked)
+		}
+	}
+}
+
+// reportUnmarked runs on the Raft worker, so that it cannot overtake the report of a later mark.
+func (r *Replica) reportUnmarked() {
+	if !r.state.Load().destroyed {
+		r.table.cfg.OnMark(r.id, "")
+	}
+}
+
+// MaintainDormancy runs one step of the periodic work for dormant replicas. Maintain calls it, and
+// the simulator does so more often. Calls must not overlap with each other.
+func (t *Table) MaintainDormancy() {
+	t.dormancy.step.Add(1)
+	t.endElectionWaits()
+	t.dormancy.marks.Advance()
+	t.wakeDue()
+	t.unloadExcess()
+}
+
+// CompareMarks answers Config.CompareMarks of another node.
+func (t *Table) CompareMarks(r *metapb.CompareMarksRequest) (*metapb.CompareMarksReply, error) {
+	return t.dormancy.marks.Answer(r)
+}

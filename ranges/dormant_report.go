@@ -1,0 +1,157 @@
+package ranges
+
+import (
+	"fmt"
+
+	"github.com/flotilla-kv/flotilla/internal/dormant"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/multiraft"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// Marks returns the marks from a key on, up to limit, in key order. It is safe for concurrent use.
+func (t *Table) Marks(from []byte, limit int) []dormant.Mark {
+	entries := t.dormancy.marks.Within(from, []byte{kv.EndPrefix}, limit)
+	marks := make([]dormant.Mark, len(entries))
+	for i, e := range entries {
+		marks[i] = e.Mark
+	}
+	return marks
+}
+
+// MarkOf returns the mark of a dormant replica, or "". It is safe for concurrent use.
+func (t *Table) MarkOf(id ids.RangeID) dormant.Mark {
+	if e := t.dormancy.marks.Get(id); e != nil {
+		return e.Mark
+	}
+	return ""
+}
+
+// wakerOf returns the node that should get the next request for a dormant range, or 0 if the range
+// has too few live voters.
+func (t *Table) wakerOf(e *dormant.Entry) ids.NodeID {
+	switch last := e.Mark.Header().Leader; {
+	case !t.dormancy.marks.MayElect(e):
+		return 0
+	case last != t.cfg.Node && t.host.IsLive(last):
+		return last
+	}
+	return t.cfg.Node
+}
+
+// readStored reads a dormant replica into a Replica that is in no table and has no group.
+func (t *Table) readStored(e *dormant.Entry) (*Replica, error) {
+	h := e.Mark.Header()
+	rs, err := t.cfg.Store.State().Replica(h.Range)
+	if err == nil && rs == nil {
+		err = ErrNoReplica
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the dormant replica of %v: %w", h.Range, err)
+	}
+	r, s := &Replica{id: h.Range, self: rs.Replica, table: t}, newState(rs)
+	s.lead.term = s.term
+	r.state.Store(s)
+	return r, nil
+}
+
+// describeDormant is Describe for a dormant replica.
+func (t *Table) describeDormant(
+	e *dormant.Entry, done func(*adminpb.ReplicaInfo, *adminpb.RangeInfo, bool),
+) {
+	r, err := t.readStored(e)
+	if err != nil {
+		r = t.viewOf(e)
+	}
+	s := r.state.Load()
+	r.describe(multiraft.Status{
+		Term: s.term, Commit: s.applied, Applied: s.applied, FirstIndex: s.applied + 1,
+		LastIndex: s.applied,
+	}, func(replica *adminpb.ReplicaInfo, info *adminpb.RangeInfo, ok bool) {
+		if replica.RaftState = "dormant"; err != nil {
+			replica.Error = err.Error()
+		}
+		info.Dormant, info.LeaderNode = true, uint64(t.wakerOf(e))
+		done(replica, info, ok)
+	})
+}
+
+// surveyDormant describes dormant replicas for the recovery planner. One whose mark a majority
+// confirms serves reads, and would elect a leader.
+func (t *Table) surveyDormant(
+	entries []*dormant.Entry, found func(int, *adminpb.SurveyedReplica),
+) {
+	t.dormancy.marks.Confirm(entries, t.cfg.Clock.NowOrLast(), func(outcomes []dormant.Outcome) {
+		t.cfg.FullScan(func() {
+			for i, e := range entries {
+				found(i, t.surveyMark(e, outcomes[i]))
+			}
+		})
+	})
+}
+
+func (t *Table) surveyMark(e *dormant.Entry, outcome dormant.Outcome) *adminpb.SurveyedReplica {
+	r, err := t.readStored(e)
+	if err != nil {
+		r = t.viewOf(e)
+	}
+	s := r.state.Load()
+	found := r.surveyState(s)
+	found.LastIndex, found.LastTerm = uint64(s.applied), uint64(s.term)
+	switch c := found.Copy; {
+	case err != nil:
+		c.Error = err.Error()
+	case outcome == dormant.Confirmed:
+		c.Serves, c.Range.LeaderNode = true, uint64(e.Mark.Header().Leader)
+	case outcome == dormant.Disputed:
+		t.loadByID(r.id, true)
+		c.Error = "it is being loaded"
+	}
+	return found
+}
+
+// eachMark visits the marks in key order, without holding a lock, until visit returns false.
+func (t *Table) eachMark(visit func(*dormant.Entry) bool) {
+	const page = 1024
+	for from := []byte(nil); ; {
+		entries := t.dormancy.marks.Within(from, []byte{kv.EndPrefix}, page)
+		for _, e := range entries {
+			if !visit(e) {
+				return
+			}
+		}
+		if len(entries) < page {
+			return
+		}
+		from = []byte(entries[page-1].Mark.End())
+	}
+}
+
+// pageWithin returns the wanted replicas and the marks that overlap the first part of [start, end):
+// at most limit of each, in key order. next is where that part ends, or nil if it is the whole span.
+func (t *Table) pageWithin(
+	start, end []byte, limit int, wanted func(*state) bool,
+) (replicas []*Replica, entries []*dormant.Entry, next []byte) {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if entries = t.dormancy.marks.Within(start, end, limit+1); len(entries) > limit {
+		entries, next = entries[:limit], []byte(entries[limit].Mark.Start())
+		end = next
+	}
+	t.mu.spans.visit(start, end, func(r *Replica) bool {
+		switch s := r.state.Load(); {
+		case !wanted(s):
+		case len(replicas) == limit:
+			next = s.desc.GetStart()
+			return false
+		default:
+			replicas = append(replicas, r)
+		}
+		return true
+	})
+	for next != nil && len(entries) > 0 && entries[len(entries)-1].Mark.Start() >= string(next) {
+		entries = entries[:len(entries)-1]
+	}
+	return replicas, entries, next
+}
