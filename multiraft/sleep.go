@@ -54,10 +54,10 @@ func (g *Group) MaySleep(hurry bool) bool {
 	}
 	for i := range g.peers {
 		p := &g.peers[i]
-		if !p.member || p.replica == g.cfg.Replica || !p.halted && p.committed >= uint64(g.applied) {
+		if !p.member || p.replica == g.cfg.Replica {
 			continue
 		}
-		if p.halted || !hurry && g.host.awaits(p.node) {
+		if p.halted || p.committed < uint64(g.applied) && !hurry && g.host.awaits(p.node) {
 			return false
 		}
 	}

@@ -24,9 +24,9 @@ import (
 //   - A node with the mark of a replica that the range has dropped is told to wake it. The replica
 //     campaigns, and gets its removal notice.
 //
-// Checkers and schedulers plan for a dormant range as for any other. Its leader field names the node
-// that gets the commands, and a command wakes the range there. The range is not among that node's
-// leaders, so neither a drain nor leader balancing wakes anything.
+// Checkers and schedulers plan for a dormant range as for any other. Its leader field names the
+// node that gets the commands, and a command wakes the range there. The range is not among that
+// node's leaders, so neither a drain nor leader balancing wakes anything.
 
 const (
 	// maxWakes limits the ranges that one reply wakes.
@@ -48,7 +48,8 @@ type sleep struct {
 
 // nodeMarks is the driver's view of a node's dormant replicas.
 type nodeMarks struct {
-	// owed is set until this incarnation has listed all its marks. No confirmation counts meanwhile.
+	// owed is set until this incarnation has listed all its marks. No confirmation counts
+	// meanwhile.
 	owed        bool
 	incarnation uint64
 	confirmed   int // the ranges that have its bit
@@ -337,7 +338,8 @@ func (c *cluster) wakerOf(r *rangeState) ids.NodeID {
 		voters = append(voters, c.node(ids.NodeID(p.GetNodeId())))
 	}
 	fitness := func(n *node) int {
-		return 4*boolToInt(n.phase >= phaseLive) + 2*boolToInt(n.confirms(r)) + boolToInt(n.mayLead())
+		live := n.phase >= phaseLive
+		return 4*boolToInt(live) + 2*boolToInt(n.confirms(r)) + boolToInt(n.mayLead())
 	}
 	spread := func(n *node) uint64 { return (uint64(r.id()) + uint64(n.id)) * 0x9e3779b97f4a7c15 }
 	return slices.MaxFunc(voters, func(a, b *node) int {

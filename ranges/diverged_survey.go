@@ -30,7 +30,8 @@ func (t *Table) Survey(
 			return
 		}
 		slices.SortStableFunc(list, func(a, b *adminpb.SurveyedReplica) int {
-			return bytes.Compare(a.Copy.Range.Descriptor_.GetStart(), b.Copy.Range.Descriptor_.GetStart())
+			x, y := a.Copy.Range.Descriptor_, b.Copy.Range.Descriptor_
+			return bytes.Compare(x.GetStart(), y.GetStart())
 		})
 		done(list, next)
 	}

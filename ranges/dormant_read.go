@@ -45,7 +45,8 @@ func (t *Table) viewOf(e *dormant.Entry) *Replica {
 }
 
 // isRepeatable reports whether a read is of the kind that a client sends to the same range again
-// and again. That excludes the pages of a long scan, and the scan with which a watch finds a leader.
+// and again. That excludes the pages of a long scan, and the scan with which a watch finds a
+// leader.
 func isRepeatable(req *kv.Request) bool {
 	probe := req.Limit == 1 && req.Flags&kv.FlagKeysOnly != 0
 	return req.Verb == kv.VerbGet || req.Verb == kv.VerbScan && req.Timestamp == 0 && !probe

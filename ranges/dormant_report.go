@@ -129,7 +129,8 @@ func (t *Table) eachMark(visit func(*dormant.Entry) bool) {
 }
 
 // pageWithin returns the wanted replicas and the marks that overlap the first part of [start, end):
-// at most limit of each, in key order. next is where that part ends, or nil if it is the whole span.
+// at most limit of each, in key order. next is where that part ends, or nil if it is the whole
+// span.
 func (t *Table) pageWithin(
 	start, end []byte, limit int, wanted func(*state) bool,
 ) (replicas []*Replica, entries []*dormant.Entry, next []byte) {

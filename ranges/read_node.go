@@ -102,7 +102,9 @@ func (n *nodeTimestamp) finishOne() {
 	if n.left.Add(-1) > 0 {
 		return
 	}
-	slices.SortFunc(n.parts, func(a, b timestampPart) int { return bytes.Compare(a.start, b.start) })
+	slices.SortFunc(n.parts, func(a, b timestampPart) int {
+		return bytes.Compare(a.start, b.start)
+	})
 	resp, size := &kv.Response{ID: n.req.ID, ResumeKey: n.resume}, 0
 	for _, part := range n.parts {
 		if size > maxNodeTimestampBytes {

@@ -90,9 +90,8 @@ func (t *Table) SplitSticky(id ids.RangeID, key []byte, until int64,
 func (t *Table) split(id ids.RangeID, key []byte, generation uint64, sticky int64,
 	done func(left, right *metapb.RangeDescriptor, err error),
 ) {
-	t.command(id, func(r *Replica) { r.startSplit(key, generation, sticky, done) }, func(err error) {
-		done(nil, nil, fmt.Errorf("split %v: %w", id, err))
-	})
+	t.command(id, func(r *Replica) { r.startSplit(key, generation, sticky, done) },
+		func(err error) { done(nil, nil, fmt.Errorf("split %v: %w", id, err)) })
 }
 
 // startSplit starts a split on the Raft worker.

@@ -140,7 +140,9 @@ func withField(t *testing.T, i int) multiraft.Message {
 			}
 		case reflect.Pointer:
 			if v.Type() != reflect.TypeFor[*raftpb.Message]() {
-				t.Fatalf("teach this test to fill a %v", v.Type())
+				v.Set(reflect.New(v.Type().Elem()))
+				fill(v.Elem())
+				return
 			}
 			v.Set(reflect.ValueOf(&raftpb.Message{Type: raftpb.MsgApp.Enum()}))
 		default:

@@ -28,13 +28,15 @@ const (
 func (n *node) compareMarks(
 	to ids.NodeID, r *metapb.CompareMarksRequest, done func(*metapb.CompareMarksReply, error),
 ) {
+	//lint:allow bare-go it ends with its connection, and done only answers waiting requests
 	go func() {
 		conn, err := n.router.Conn(to)
 		if err != nil {
 			done(nil, err)
 			return
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), n.router.Extend(compareMarksTimeout))
+		timeout := n.router.Extend(compareMarksTimeout)
+		ctx, cancel := context.WithTimeout(context.Background(), timeout)
 		defer cancel()
 		done(adminpb.NewMarksClient(conn).Compare(ctx, r))
 	}()

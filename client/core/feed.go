@@ -287,8 +287,8 @@ func (c *Core) progress(now time.Duration, f *feed, r *kv.Response) {
 }
 
 // join merges adjacent segments that are in the same range and at the same version, as happens
-// after a range merge, and those of dormant ranges. Otherwise a long-lived watch would gain a segment with every split and never
-// lose one.
+// after a range merge, and those of dormant ranges. Otherwise a long-lived watch would gain a
+// segment with every split and never lose one.
 func (c *Core) join(now time.Duration, w *Watch) {
 	kept := w.segments[:1]
 	var grown []*segment

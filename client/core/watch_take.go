@@ -58,6 +58,11 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 		c.shed(now, p.watch)
 		return
 	}
+	c.subscriptionEnded(now, p, r)
+}
+
+// subscriptionEnded resumes a segment that its node has refused or ended, or fails the watch.
+func (c *Core) subscriptionEnded(now time.Duration, p *segment, r *kv.Response) {
 	from, known := p.feed.node, c.cache.find(p.start, false)
 	c.unsubscribe(p, false)
 	c.learn(now, r)

@@ -49,7 +49,9 @@ func TestBothBuildsDeclareOn(t *testing.T) {
 func TestEveryBugIsListedOnce(t *testing.T) {
 	t.Parallel()
 	var names []string
-	files := []string{"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go", "site.go", "scan.go"}
+	files := []string{
+		"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go", "site.go", "scan.go", "dormancy.go",
+	}
 	for _, file := range files {
 		_, more := declared(t, file)
 		names = append(names, more...)

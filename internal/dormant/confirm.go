@@ -245,8 +245,8 @@ func (s *Set) poll(p *peer, after callbacks) callbacks {
 		for _, e := range p.queue[n].entries {
 			if e.voters != nil && e.voters.bit(p)&^e.agreeing() != 0 {
 				h := e.Mark.Header()
-				r.RangeIds, r.Terms = append(r.RangeIds, uint64(h.Range)), append(r.Terms, uint64(h.Term))
-				compared = append(compared, e)
+				r.RangeIds = append(r.RangeIds, uint64(h.Range))
+				r.Terms, compared = append(r.Terms, uint64(h.Term)), append(compared, e)
 			}
 		}
 	}

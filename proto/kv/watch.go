@@ -38,8 +38,8 @@ import (
 //
 // With FlagDormant, a node may serve the watch from dormant replicas, and the span may then cross
 // ranges. Every response to such a watch has Count set to Dormant. It delivers no changes, only
-// progress, and ends with CodeWrongRange when a part of the span needs its leader. ResumeKey is then
-// the first key of that part. The client watches that range alone, and the rest as before.
+// progress, and ends with CodeWrongRange when a part of the span needs its leader. ResumeKey is
+// then the first key of that part. The client watches that range alone, and the rest as before.
 //
 // These verbs are not valid on the batch stream.
 const (
