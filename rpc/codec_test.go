@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"reflect"
 	"testing"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -61,7 +62,7 @@ func compare(t *testing.T, got, want []multiraft.Message) {
 			t.Fatalf("message %d: got %v, want %v", i, g.Raft, w.Raft)
 		}
 		g.Raft, w.Raft = nil, nil
-		if g != w {
+		if !reflect.DeepEqual(g, w) {
 			t.Fatalf("message %d: got %+v, want %+v", i, g, w)
 		}
 	}
