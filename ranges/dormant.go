@@ -9,6 +9,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -35,12 +36,18 @@ import (
 // are redirected like those for any range without one.
 const electionWait = time.Second
 
+// maxWaking limits the replicas that wait for their election, on a short link. Further requests for
+// dormant ranges are refused, and background work stops at half of that. Without it, a node that
+// falls behind would load ever more, until all its elections timed out and were repeated.
+const maxWaking = 512
+
 // dormancy is a node's state for dormant replicas.
 type dormancy struct {
 	marks *dormant.Set
 	step  atomic.Uint32 // counts the calls of MaintainDormancy; it is the clock of Replica.touch
 
 	loads, unloads, reads atomic.Uint64
+	electing              atomic.Int64 // the replicas with sleeper.waking
 
 	mu     sync.Mutex
 	waking []waking // in the order of loading
@@ -169,12 +176,11 @@ func (t *Table) loadMark(e *dormant.Entry, campaign bool) error {
 	}
 	t.mu.byID[r.id] = r
 	t.mu.spans.set(r)
+	t.dormancy.electing.Add(1)
 	// Add the group under the lock, because any goroutine that finds the replica in the table may
 	// remove its group. It fails only if the host is stopping.
 	if g, err := t.host.AddGroup(config); err == nil {
-		if r.raft.Store(g); campaign {
-			g.PrioritizeElection()
-		}
+		r.raft.Store(g)
 	}
 	t.mu.Unlock()
 
@@ -215,8 +221,11 @@ func (t *Table) Wake(ranges []uint64) (skipped []uint64) {
 // loadForRequest loads the replica that a request needs, or returns the response to the request.
 func (t *Table) loadForRequest(e *dormant.Entry) (*Replica, *kv.Response) {
 	// Replicas without a leader cannot sleep, so they would fill the memory during an outage.
-	if !t.hasRoomToWake() && !t.dormancy.marks.MayElect(e) {
+	if !t.isNearLimit() && !t.dormancy.marks.MayElect(e) {
 		return nil, &kv.Response{Code: kv.CodeNotLeader}
+	}
+	if t.spareElections() <= 0 {
+		return nil, overLimit("too many dormant ranges on this node are electing a leader")
 	}
 	r := t.loadByID(e.Mark.Header().Range, true)
 	if r == nil {
@@ -224,6 +233,14 @@ func (t *Table) loadForRequest(e *dormant.Entry) (*Replica, *kv.Response) {
 	}
 	return r, nil
 }
+
+// spareElections returns how many more replicas may wait for their election.
+func (t *Table) spareElections() int {
+	return roundtrip.Widen(maxWaking, t.cfg.RoundTrip()) - int(t.dormancy.electing.Load())
+}
+
+// hasRoomToWake reports whether the node may load a replica for which no client waits.
+func (t *Table) hasRoomToWake() bool { return t.isNearLimit() && t.spareElections() > maxWaking/2 }
 
 // awaitLeader holds f back if the replica has just been loaded, and runs it through Config.Execute
 // once a leader is ready or known, or after electionWait. It returns false if it does not hold f.
@@ -233,6 +250,9 @@ func (r *Replica) awaitLeader(f func()) bool {
 	defer z.mu.Unlock()
 	if !z.waking.Load() {
 		return false
+	}
+	if g := r.raft.Load(); g != nil {
+		g.PrioritizeElection()
 	}
 	z.held = append(z.held, f)
 	return true
@@ -259,6 +279,9 @@ func (r *Replica) endWaking() bool {
 	was, held := z.waking.Swap(false), z.held
 	z.held = nil
 	z.mu.Unlock()
+	if was {
+		r.table.dormancy.electing.Add(-1)
+	}
 	if len(held) > 0 {
 		r.table.cfg.Execute(func() {
 			for _, f := range held {

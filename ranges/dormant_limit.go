@@ -93,14 +93,14 @@ func (t *Table) maxLoaded() int {
 	return math.MaxInt32
 }
 
-// hasRoomToWake reports whether the node may load a replica for which no client waits.
-func (t *Table) hasRoomToWake() bool { return dormant.HasRoom(t.loadedCount(), t.maxLoaded()) }
+// isNearLimit reports whether the node is below its limit, or not far above it.
+func (t *Table) isNearLimit() bool { return dormant.HasRoom(t.loadedCount(), t.maxLoaded()) }
 
 // unloadExcess offers as many replicas for sleep as the node has too many.
 func (t *Table) unloadExcess() {
 	l, limit := &t.dormancy.limit, t.maxLoaded()
 	excess := t.loadedCount() - limit
-	l.measure(t.cfg.Physical.Monotonic(), t.hasRoomToWake())
+	l.measure(t.cfg.Physical.Monotonic(), t.isNearLimit())
 	if excess <= 0 {
 		l.candidates = nil
 		return

@@ -24,10 +24,22 @@ func (c realNodes) Restart(node int) error {
 }
 
 func TestRealNodesConform(t *testing.T) {
+	t.Parallel()
+	checkConformance(t)
+}
+
+// Ranges sleep whenever they have been idle for a few milliseconds.
+func TestRealNodesConformWithDormantRanges(t *testing.T) {
+	t.Parallel()
+	checkConformance(t, func(cfg *Config) {
+		cfg.MaxLoadedReplicas, cfg.maintainEvery = 1, 10*time.Millisecond
+	})
+}
+
+func checkConformance(t *testing.T, opts ...option) {
 	if testing.Short() {
 		t.Skip("starts real nodes")
 	}
-	t.Parallel()
 	for name, check := range map[string]func(*testing.T, *client.Client){
 		"Conflicts":    conformance.Conflicts,
 		"Counters":     conformance.Counters,
@@ -39,7 +51,7 @@ func TestRealNodesConform(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			nodes := startCluster(t, 3)
+			nodes := startCluster(t, 3, opts...)
 			// A change of replicas outdates the client's range cache, which costs a read-only
 			// transaction an attempt, and the checks count attempts.
 			nodes[0].healthy(t, 3, 0)
@@ -52,13 +64,13 @@ func TestRealNodesConform(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			nodes := startCluster(t, 3)
+			nodes := startCluster(t, 3, opts...)
 			check(t, openClient(t, nodes...), realNodes{t, nodes})
 		})
 	}
 	t.Run("TooOld", func(t *testing.T) {
 		t.Parallel()
-		r := startNode(t, nil, func(cfg *Config) { cfg.GCWindow = 100 * time.Millisecond })
+		r := startNode(t, nil, append(opts, func(cfg *Config) { cfg.GCWindow = 100 * time.Millisecond })...)
 		conformance.TooOld(t, r.open(t))
 	})
 }

@@ -55,9 +55,9 @@ func TestOnlyFinalizingOrANewFeatureLocksOutARelease(t *testing.T) {
 
 	expect(true, "ranges ls", "orders")
 	for range 2 {
-		expect(true, "upgrade finalize", "go back to release 0.6.0")
+		expect(true, "upgrade finalize", "before 0.7.0")
 	}
-	expect(true, "status", "go back to release 0.6.0")
+	expect(true, "status", "before 0.7.0")
 	wait.For(t, "the removed keyspace's range to be merged", func() bool {
 		time.Sleep(500 * time.Millisecond)
 		r := c.Flotilla("ranges", "ls")

@@ -75,6 +75,30 @@ func (d *disk) cut() {
 	}
 }
 
+// cutPower cuts the power of all nodes, starts them again, and waits until the cluster is healthy.
+func cutPower(t *testing.T, c *cluster, disks []*disk) {
+	// Pause the nodes first. A sync in progress during the cut may report success although its
+	// data is lost (71 of 1,200 cuts on Linux 6.18); in a real power failure no process
+	// survives to see that result.
+	testcluster.Pause(c.Nodes...)
+	for _, d := range disks {
+		d.cut()
+	}
+	for _, p := range c.Nodes {
+		p.Kill()
+	}
+	for _, d := range disks {
+		d.unmount()
+		if out, err := d.mount(); err != nil {
+			t.Fatalf("mount %s: %v %s", d.image, err, out)
+		}
+	}
+	for _, p := range c.Nodes {
+		p.Start()
+	}
+	c.AwaitHealthy(90 * time.Second)
+}
+
 // All nodes lose power almost simultaneously while clients write. After each failure the cluster
 // must recover without intervention and keep every acknowledged write.
 func TestClusterRecoversFromAPowerFailureUnattended(t *testing.T) {
@@ -86,26 +110,7 @@ func TestClusterRecoversFromAPowerFailureUnattended(t *testing.T) {
 	w := startWriters(c, cl, 8)
 	for range 2 {
 		time.Sleep(time.Second)
-		// Pause the nodes first. A sync in progress during the cut may report success although its
-		// data is lost (71 of 1,200 cuts on Linux 6.18); in a real power failure no process
-		// survives to see that result.
-		testcluster.Pause(c.Nodes...)
-		for _, d := range disks {
-			d.cut()
-		}
-		for _, p := range c.Nodes {
-			p.Kill()
-		}
-		for _, d := range disks {
-			d.unmount()
-			if out, err := d.mount(); err != nil {
-				t.Fatalf("mount %s: %v %s", d.image, err, out)
-			}
-		}
-		for _, p := range c.Nodes {
-			p.Start()
-		}
-		c.AwaitHealthy(90 * time.Second)
+		cutPower(t, c, disks)
 		before := w.count()
 		for end := time.Now().Add(30 * time.Second); w.count() == before; {
 			if time.Now().After(end) {

@@ -45,12 +45,14 @@ func (c *cluster) fullPrefix(t *testing.T, release string) (check func(*process)
 	}
 }
 
-// The current release has the formats of 0.6.0, so even a cluster that it created can go back.
-func TestAFinalizedClusterGoesBackToTheReleaseWithItsFormats(t *testing.T) {
+// A quota needs only the formats of 0.6.0, so an upgraded cluster that sets one can go back.
+func TestAClusterWithAQuotaGoesBackToTheReleaseWithItsFormats(t *testing.T) {
 	long(t)
 	old := filepath.Join(releasedPrograms(t, sixthRelease), "flotilla-node")
-	c := startCluster(t, 1)
-	c.eventually("upgrade", "finalize")
+	c := newCluster(t, 1)
+	c.Nodes[0].Executable = old
+	c.StartAll()
+	c.restartAs(c.Nodes[0], "")
 	checkQuota := c.fullPrefix(t, sixthRelease)
 	c.awaitOutput("status", "can go back to release 0.6.0")
 

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
+	"github.com/flotilla-kv/flotilla/server"
 	"github.com/flotilla-kv/flotilla/test/bubble"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -32,6 +33,8 @@ type run struct {
 	w   *bubble.World
 	ctx context.Context
 	rng *rand.Rand
+	// maxLoaded is the nodes' limit on loaded replicas: 2 for even seeds, and otherwise the default.
+	maxLoaded int
 
 	primary, standby *site
 	epoch            epoch
@@ -58,6 +61,7 @@ func play(t *testing.T, seed uint64, procedures ...func(*run)) *ledger {
 		defer cancel()
 		r := &run{
 			ledger: l, t: t, w: w, ctx: ctx, rng: rand.New(rand.NewPCG(seed, 0)),
+			maxLoaded: 2 * int(1-seed%2),
 			lost: map[string]bool{}, unlisted: map[epoch]time.Time{},
 		}
 		r.primary, r.standby = r.newSite("a"), r.newSite("b")
@@ -78,10 +82,11 @@ func play(t *testing.T, seed uint64, procedures ...func(*run)) *ledger {
 }
 
 func (r *run) newSite(name string) *site {
+	limit := func(cfg *server.Config) { cfg.MaxLoadedReplicas = r.maxLoaded }
 	if r.sometimes(10, "a site has three nodes") {
-		return &site{Site: r.w.Site(name, 3)}
+		return &site{Site: r.w.Site(name, 3, limit)}
 	}
-	return &site{Site: r.w.Site(name, 1)}
+	return &site{Site: r.w.Site(name, 1, limit)}
 }
 
 func (r *run) startClients() {
