@@ -4,17 +4,20 @@ import (
 	"flag"
 	"math"
 	"runtime"
+	"slices"
 	"testing"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/dormant"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
-var storedRanges = flag.Uint64("placement.ranges", 1_000_000, "ranges of BenchmarkThreeNodes")
+var storedRanges = flag.Uint64("placement.ranges", 1_000_000, "ranges of the benchmarks of three nodes")
 
 // denseCluster is a driver whose first three nodes each hold every range.
 type denseCluster struct {
@@ -38,23 +41,53 @@ func newDenseCluster(t testing.TB, nodes uint64) *denseCluster {
 	return dc
 }
 
+// denseRange returns the report of one of so many ranges.
+func denseRange(i, ranges uint64) *metapb.RangeFact {
+	f := benchReport(denseNodes, i, 1, 1)
+	f.Descriptor_.Replicas, f.Descriptor_.NextReplicaId = voting(1, 2, 3), 4
+	f.Descriptor_.StickyUntil = math.MaxInt64
+	f.Stats = &metapb.RangeStats{Keys: 1, Versions: 1, KeyBytes: 20, ValueBytes: 100, LiveBytes: 120}
+	if i == 0 {
+		f.Descriptor_.Start = []byte{kv.SystemPrefix}
+	}
+	if i == ranges-1 {
+		f.Descriptor_.End = []byte{kv.EndPrefix}
+	}
+	return f
+}
+
+// markReports is fullReports for dormant ranges. The nodes take turns.
+func (dc *denseCluster) markReports(ranges uint64) (parts [][]byte) {
+	const perPart = 8192
+	for first := uint64(0); first < ranges; first += perPart {
+		r := &metapb.NodeReport{
+			Full: true, WithMarks: true, Part: uint32(first / perPart), More: first+perPart < ranges,
+		}
+		for i := first; i < min(first+perPart, ranges); i++ {
+			f := denseRange(i, ranges)
+			m := dormant.Contents{Descriptor: f.Descriptor_, Stats: f.Stats,
+				Header: dormant.Header{Term: 1, Index: 9, Leader: ids.NodeID(f.LeaderNode)}}
+			r.AllMarks = append(r.AllMarks, []byte(m.Encode()))
+		}
+		for _, heartbeat := range dc.heartbeats[:denseNodes] {
+			r.Node = heartbeat.GetNode()
+			part, err := proto.Marshal(r)
+			if err != nil {
+				dc.t.Fatal(err)
+			}
+			parts = append(parts, part)
+		}
+	}
+	return parts
+}
+
 // fullReports returns the encoded parts of the first three nodes' full reports.
 func (dc *denseCluster) fullReports(ranges uint64) (parts [][]byte) {
 	const perPart = 8192
 	for n, heartbeat := range dc.heartbeats[:denseNodes] {
 		r := &metapb.NodeReport{Node: heartbeat.GetNode(), Full: true}
 		for i := uint64(n); i < ranges; i += denseNodes {
-			f := benchReport(denseNodes, i, 1, 1)
-			f.Descriptor_.Replicas, f.Descriptor_.NextReplicaId = voting(1, 2, 3), 4
-			f.Descriptor_.StickyUntil = math.MaxInt64
-			f.Stats = &metapb.RangeStats{Keys: 1, Versions: 1, KeyBytes: 20, ValueBytes: 100,
-				LiveBytes: 120}
-			if i == 0 {
-				f.Descriptor_.Start = []byte{kv.SystemPrefix}
-			}
-			if i == ranges-1 {
-				f.Descriptor_.End = []byte{kv.EndPrefix}
-			}
+			f := denseRange(i, ranges)
 			heartbeat.Leaders++
 			r.Facts, r.More = append(r.Facts, f), i+denseNodes < ranges
 			if len(r.Facts) == perPart || !r.More {
@@ -130,5 +163,32 @@ func BenchmarkThreeNodes(b *testing.B) {
 		if s := dc.d.Status(dc.now); s.GetTolerates() != 1 || len(s.GetProblems()) > 0 {
 			b.Fatalf("after its return: %v", s)
 		}
+	}
+}
+
+// BenchmarkDormantRanges measures a new driver that receives a million marks from each of three
+// nodes, and then those of a node that has restarted.
+func BenchmarkDormantRanges(b *testing.B) {
+	for b.Loop() {
+		dc := newDenseCluster(b, denseNodes)
+		measure := func(name string, parts [][]byte) {
+			began := time.Now()
+			dc.learn(parts)
+			dc.runUntil(func() bool { return true })
+			b.ReportMetric(time.Since(began).Seconds(), name)
+			if s := dc.d.Status(dc.now); s.GetDormant() != *storedRanges || s.GetTolerates() != 1 {
+				b.Fatal(s)
+			}
+		}
+		before := heap()
+		measure("learn-s", dc.markReports(*storedRanges))
+		b.ReportMetric(float64(heap()-before)/float64(*storedRanges), "B/range")
+
+		dc.heartbeats[2].Node = &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2}
+		var restarted [][]byte
+		for turn := range slices.Chunk(dc.markReports(*storedRanges), denseNodes) {
+			restarted = append(restarted, turn[2])
+		}
+		measure("restart-s", restarted)
 	}
 }

@@ -87,6 +87,8 @@ func (c *cluster) nextMerge() (op *operator, more bool) {
 			continue
 		}
 		if c.unmergeable(left, right) == "" && c.stableForMerge(left) && c.stableForMerge(right) {
+			c.reassign(left)
+			c.reassign(right)
 			if steps := c.mergeSteps(left, right); steps != nil {
 				return newMerge(left, right, kindMerge, fmt.Sprintf(
 					"%v and %v hold %s together and have been cold for %s", left.id(), right.id(),

@@ -18,6 +18,7 @@ const reclaimRetry = 2 * time.Second
 func (c *cluster) reclaim(r *rangeState) *operator {
 	left := c.dir.previous(r)
 	if c.unreclaimable(left, r) == "" {
+		c.reassign(left)
 		if steps := c.mergeSteps(left, r); steps != nil {
 			return newMerge(left, r, kindMerge, fmt.Sprintf("%v is a removed keyspace", r.id()), steps)
 		}

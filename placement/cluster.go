@@ -285,7 +285,9 @@ func (c *cluster) replaceDescriptor(r *rangeState, d *metapb.RangeDescriptor) {
 	r.desc = d
 	for _, p := range old.GetReplicas() {
 		if n := ids.NodeID(p.GetNodeId()); d.ReplicaOn(uint64(n)) == nil {
-			c.setHolds(c.node(n), r, false)
+			from := c.node(n)
+			c.setHolds(from, r, false)
+			from.marks.dropped = from.marks.dropped || from.phase < phaseLive
 		}
 	}
 	for _, p := range d.GetReplicas() {

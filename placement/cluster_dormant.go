@@ -31,8 +31,10 @@ import (
 const (
 	// maxWakes limits the ranges that one reply wakes.
 	maxWakes = 128
-	// wakeAgainAfter is the pause between passes over a replica set that needs waking.
+	// wakeAgainAfter is the pause before a range is named again.
 	wakeAgainAfter = 5 * time.Second
+	// wakeRepeats is how often an obsolete replica is named, in case replies are lost.
+	wakeRepeats = 3
 	// presumeFor is how long voters have to confirm a new mark before they count as behind. They
 	// unload together, but report at different moments.
 	presumeFor = 5 * time.Second
@@ -50,14 +52,31 @@ type sleep struct {
 type nodeMarks struct {
 	// owed is set until this incarnation has listed all its marks. No confirmation counts
 	// meanwhile.
-	owed        bool
+	owed bool
+	// dropped is set if a range has dropped its replica during an outage. It may still have the
+	// mark, so it must list them all when it returns.
+	dropped     bool
 	incarnation uint64
 	confirmed   int // the ranges that have its bit
 	unconfirmed int // the dormant ranges in which it does not count, as of their last review
 
-	obsolete []uint64                       // ranges to wake, because its mark is out of date
+	obsolete []ids.RangeID                  // ranges to wake, because its mark is out of date
+	repeats  []repeatedWake                 // those that have been named before, oldest first
 	waking   btree.Map[uint64, *replicaSet] // the sets that it must wake, by ID
 	reported *metapb.Dormancy
+}
+
+// wanted reports whether the node must list all its marks.
+func (m *nodeMarks) wanted() bool { return m.owed || m.dropped }
+
+// unconfirmedNow is an up-to-date lower bound, even if the node's review is pending.
+func (m *nodeMarks) unconfirmedNow() int { return max(m.unconfirmed, m.confirmed*boolToInt(m.owed)) }
+
+// repeatedWake is an obsolete replica that will be named again.
+type repeatedWake struct {
+	id   ids.RangeID
+	sent int
+	due  time.Duration
 }
 
 // presumption is a mark for which some voters are only presumed to have confirmed.
@@ -192,19 +211,19 @@ func (c *cluster) endSleep(r *rangeState, next *metapb.RangeDescriptor) {
 }
 
 func (n *node) wakeObsolete(id ids.RangeID) {
-	n.marks.obsolete = append(n.marks.obsolete, uint64(id))
+	n.marks.obsolete = append(n.marks.obsolete, id)
 }
 
 // applyMarks merges the marks of a report into the directory. Malformed ones are ignored.
 func (c *cluster) applyMarks(n *node, r *metapb.NodeReport) {
-	if r.GetWithMarks() && r.GetPart() == 0 {
-		n.marks.obsolete = nil
+	if r.GetPart() == 0 && (r.GetWithMarks() || r.GetFull() && n.marks.wanted()) {
+		n.marks.obsolete, n.marks.repeats = nil, nil
 		c.eachConfirmed(n, func(r *rangeState, bit uint16) { r.doubted |= bit })
 	}
-	for i, list := range [...][][]byte{r.GetAllMarks(), r.GetMarks()} {
+	for _, list := range [...][][]byte{r.GetAllMarks(), r.GetMarks()} {
 		for _, data := range list {
 			if m, err := dormant.Parse(data); err == nil {
-				c.applyMark(n, m, i > 0)
+				c.applyMark(n, m)
 			}
 		}
 	}
@@ -229,7 +248,7 @@ func (c *cluster) eachConfirmed(n *node, visit func(r *rangeState, bit uint16)) 
 
 // oweMarks suspends the confirmations of a node that has restarted: it may have lost marks.
 func (c *cluster) oweMarks(n *node, incarnation uint64) {
-	if incarnation <= n.marks.incarnation {
+	if incarnation == n.marks.incarnation {
 		return
 	}
 	if n.marks.incarnation = incarnation; !n.marks.owed {
@@ -244,7 +263,7 @@ func (c *cluster) marksListed(n *node) {
 	if !canary.On(canary.RestartKeepsConfirmations) {
 		c.eachConfirmed(n, func(r *rangeState, bit uint16) { c.unconfirm(r, r.doubted&bit) })
 	}
-	n.marks.owed = false
+	n.marks.owed, n.marks.dropped = false, false
 	c.reviewMarksOf(n)
 }
 
@@ -255,8 +274,8 @@ func (c *cluster) reviewMarksOf(n *node) {
 	}
 }
 
-// applyMark merges one mark. recent is set if the node has just unloaded the replica.
-func (c *cluster) applyMark(from *node, m dormant.Mark, recent bool) {
+// applyMark merges one mark.
+func (c *cluster) applyMark(from *node, m dormant.Mark) {
 	h := m.Header()
 	r := c.dir.byID[h.Range]
 	if r != nil && (h.Generation < r.generation() || h.Term < r.term) {
@@ -271,7 +290,7 @@ func (c *cluster) applyMark(from *node, m dormant.Mark, recent bool) {
 	}
 	newer := r == nil || !r.dormant || h.Term > r.term || h.Generation > r.generation()
 	if newer {
-		if r = c.beginSleep(r, m.Decode(), recent); r == nil {
+		if r = c.beginSleep(r, m.Decode()); r == nil {
 			from.wakeObsolete(h.Range)
 			return
 		}
@@ -285,7 +304,10 @@ func (c *cluster) applyMark(from *node, m dormant.Mark, recent bool) {
 
 // beginSleep records a mark that is newer than r, which may be nil. It returns nil if other ranges
 // supersede the mark. Otherwise the caller must review the result.
-func (c *cluster) beginSleep(r *rangeState, m *dormant.Contents, recent bool) *rangeState {
+func (c *cluster) beginSleep(r *rangeState, m *dormant.Contents) *rangeState {
+	// A presumption only prolongs what the driver already believes. The first mark of an unknown or
+	// unavailable range may have been waiting in a node's queue for any length of time.
+	available := r != nil && !c.hasNoLeader(r)
 	if r == nil || m.Generation > r.generation() {
 		if r = c.applyDescriptor(r, m.Descriptor); r == nil {
 			return nil
@@ -295,7 +317,7 @@ func (c *cluster) beginSleep(r *rangeState, m *dormant.Contents, recent bool) *r
 	for i, p := range r.desc.GetReplicas() {
 		// The leader has waited for all voters that were present.
 		n := c.node(ids.NodeID(p.GetNodeId()))
-		if recent && n.phase == phaseStable && (m.Term > r.term || !c.unresponsive(r, p)) {
+		if available && n.phase >= phaseLive && (m.Term > r.term || !c.unresponsive(r, p)) {
 			presumed |= 1 << i
 		}
 	}
@@ -303,9 +325,10 @@ func (c *cluster) beginSleep(r *rangeState, m *dormant.Contents, recent bool) *r
 	delete(c.sched.warmups, r.id())
 	c.observe(r, &metapb.RangeFact{Stats: m.Stats})
 	r.dormant = true
-	if r.bitOf(m.Leader) != 0 {
-		c.setLeader(r, m.Leader, m.Term)
+	if r.bitOf(m.Leader) == 0 { // commands need a voter
+		m.Leader = ids.NodeID(r.desc.GetReplicas()[0].GetNodeId())
 	}
+	c.setLeader(r, m.Leader, m.Term)
 	c.setConfirmed(r, presumed)
 	if r.doubted = presumed; presumed != 0 {
 		c.presumptions = append(c.presumptions, presumption{r.id(), r.term, c.now + presumeFor})
@@ -317,9 +340,7 @@ func (c *cluster) beginSleep(r *rangeState, m *dormant.Contents, recent bool) *r
 func (c *cluster) endPresumptions() {
 	for len(c.presumptions) > 0 && c.presumptions[0].until <= c.now {
 		p := c.presumptions[0]
-		if c.presumptions = c.presumptions[1:]; len(c.presumptions) == 0 {
-			c.presumptions = nil
-		}
+		c.presumptions = withoutFirst(c.presumptions)
 		if r := c.dir.byID[p.id]; r != nil && r.term == p.term {
 			c.unconfirm(r, r.doubted)
 		}
@@ -349,10 +370,16 @@ func (c *cluster) wakerOf(r *rangeState) ids.NodeID {
 	}).id
 }
 
-// reassign gives a dormant range's commands to another voter if its last leader is down or out of
-// date. It reports whether it did, and has then reviewed the range.
+// canWake reports whether a dormant range's last leader can carry out a command.
+func (c *cluster) canWake(r *rangeState) bool {
+	n := c.nodes[r.leader]
+	return n.phase >= phaseLive && n.confirms(r)
+}
+
+// reassign gives a dormant range's commands to the voter that is most fit to lead, unless its last
+// leader may lead. It reports whether it did, and has then reviewed the range.
 func (c *cluster) reassign(r *rangeState) bool {
-	if n := c.nodes[r.leader]; !r.dormant || n != nil && n.phase >= phaseLive && n.confirms(r) {
+	if !r.dormant || c.canWake(r) && c.nodes[r.leader].mayLead() {
 		return false
 	}
 	waker := c.wakerOf(r)
@@ -364,18 +391,44 @@ func (c *cluster) reassign(r *rangeState) bool {
 	return true
 }
 
-// wakes returns the ranges that n must wake. A lost reply only delays those of a replica set. An
-// obsolete replica then stays until a snapshot needs its keys, or until the node's next restart.
+// obsoleteWakes returns the obsolete replicas that n must wake now. Nothing acknowledges a wake, so
+// each is sent wakeRepeats times. If all those replies are lost, the replica stays until a snapshot
+// needs its keys, or until the node next lists its marks.
+func (c *cluster) obsoleteWakes(n *node) (list []uint64) {
+	for m := &n.marks; len(list) < maxWakes; {
+		var w repeatedWake
+		switch {
+		case len(m.repeats) > 0 && m.repeats[0].due <= c.now:
+			w, m.repeats = m.repeats[0], withoutFirst(m.repeats)
+		case len(m.obsolete) > 0:
+			w.id, m.obsolete = m.obsolete[0], withoutFirst(m.obsolete)
+		default:
+			return list
+		}
+		if r := c.dir.byID[w.id]; r != nil && r.confirmed&^r.doubted&r.bitOf(n.id) != 0 {
+			continue // it has since reported the current mark
+		}
+		if list = append(list, uint64(w.id)); w.sent+1 < wakeRepeats {
+			m.repeats = append(m.repeats, repeatedWake{w.id, w.sent + 1, c.now + wakeAgainAfter})
+		}
+	}
+	return list
+}
+
+// withoutFirst drops the head of a queue, and frees the queue if that was all.
+func withoutFirst[T any](queue []T) []T {
+	if len(queue) == 1 {
+		return nil
+	}
+	return queue[1:]
+}
+
+// wakes returns the ranges that n must wake. A lost reply only delays them.
 func (c *cluster) wakes(n *node) (list []uint64) {
 	if z := n.marks.reported; z != nil && !dormant.HasRoom(int(z.GetLoaded()), int(z.GetLimit())) {
 		return nil
 	}
-	obsolete := n.marks.obsolete
-	count := min(len(obsolete), maxWakes)
-	list, n.marks.obsolete = slices.Clone(obsolete[:count]), obsolete[count:]
-	if count == len(obsolete) {
-		n.marks.obsolete = nil
-	}
+	list = c.obsoleteWakes(n)
 	n.marks.waking.Scan(func(_ uint64, s *replicaSet) bool {
 		if c.now < s.wakeAt {
 			return true

@@ -197,6 +197,53 @@ func (m *setModel) reportRange() {
 	}
 }
 
+// reportMark makes a node report a mark of a known range, which may be older or newer than the
+// driver's, or report that it has none.
+func (m *setModel) reportMark() {
+	r := m.c.dir.byID[ids.RangeID(2+m.rng.IntN(modelKeys))]
+	if r == nil || r.changing() || voters(r) != len(r.desc.GetReplicas()) {
+		return
+	}
+	for _, p := range r.desc.GetReplicas() {
+		report := &metapb.NodeReport{}
+		switch term := uint64(r.term); m.rng.IntN(12) {
+		case 0:
+			report.Unmarked = []uint64{uint64(r.id())}
+		case 1:
+			report.Marks = [][]byte{[]byte(markOf(r.desc, term+1, m.node().id, 9))}
+			m.version++
+		case 2:
+			report.AllMarks = [][]byte{[]byte(markOf(r.desc, term-1, 1, 9))}
+		case 3, 4:
+		default:
+			report.Marks = [][]byte{[]byte(markOf(r.desc, term, 1, 9))}
+		}
+		m.c.applyMarks(m.c.nodes[ids.NodeID(p.GetNodeId())], report)
+		m.compare()
+	}
+}
+
+// dormantEvent is like event, for dormant ranges.
+func (m *setModel) dormantEvent() {
+	c, n := m.c, m.node()
+	switch m.rng.IntN(12) {
+	case 0:
+		c.oweMarks(n, n.marks.incarnation+1)
+	case 1:
+		c.applyMarks(n, &metapb.NodeReport{Full: true, WithMarks: true})
+	case 2, 3, 4:
+		c.marksListed(n)
+	case 5:
+		c.wakes(n)
+	case 6:
+		if r := c.dir.byID[ids.RangeID(2+m.rng.IntN(modelKeys))]; r != nil {
+			c.reassign(r)
+		}
+	default:
+		m.reportMark()
+	}
+}
+
 func (m *setModel) setRules() {
 	first := benchReport(1, m.rng.Uint64N(modelKeys), 1, 1).GetDescriptor_().GetStart()
 	m.rule(&metapb.Rule{Name: "all", Replicas: uint32(3 + 2*m.rng.IntN(2)), Spread: "zone"},
@@ -303,7 +350,11 @@ func TestReplicaSetsMatchAComputationPerRange(t *testing.T) {
 			unchecked: map[ids.RangeID]bool{}}
 		m.c.deadAfter, m.c.nextPhase = 8*time.Second, 0
 		for range 1500 {
-			m.event()
+			if seed%3 == 2 && m.rng.IntN(3) == 0 {
+				m.dormantEvent()
+			} else {
+				m.event()
+			}
 			m.compare()
 		}
 	}

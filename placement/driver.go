@@ -280,10 +280,10 @@ func (d *Driver) Report(now time.Duration, r *metapb.NodeReport) *metapb.NodeRep
 	c.applyMarks(n, r)
 	if r.GetFull() && n.partialReport.take(r) {
 		c.dropUnreportedLeaders(n, n.partialReport.leads)
-		if r.GetWithMarks() || r.GetDormancy().GetDormant() == 0 {
+		if r.GetWithMarks() || n.marks.wanted() && r.GetDormancy().GetDormant() == 0 {
 			c.marksListed(n)
 		}
-		n.partialReport, n.wantFull = fullReport{}, n.marks.owed
+		n.partialReport, n.wantFull = fullReport{}, n.marks.wanted()
 		if !n.full && !n.marks.owed {
 			n.full = true
 			c.nodesChanged()
@@ -371,8 +371,8 @@ func (d *Driver) fillReply(n *node, r *metapb.NodeReport, reply *metapb.NodeRepo
 		// A report was lost; resynchronize with a full one.
 		n.agreed, n.wantFull = c.now, true
 	}
-	listed := r.GetLeaders() + r.GetDormancy().GetDormant()*uint32(boolToInt(n.marks.owed))
-	reply.WantFull, reply.WantMarks = c.requestFull(n, int(listed)), n.marks.owed
+	listed := r.GetLeaders() + r.GetDormancy().GetDormant()*uint32(boolToInt(n.marks.wanted()))
+	reply.WantFull, reply.WantMarks = c.requestFull(n, int(listed)), n.marks.wanted()
 	reply.Wake = c.wakes(n)
 	reply.RegistryVersion = uint64(c.registryVersion)
 	if n.nodesSent != c.registryVersion {

@@ -25,7 +25,8 @@ func (d *Driver) advanceAll() {
 func (d *Driver) advance(op *operator) {
 	before := op.at
 	for _, id := range [...]ids.RangeID{op.rng, op.other} {
-		if r := d.cluster.dir.byID[id]; r != nil {
+		// The steps were planned for this leader, so keep it if possible.
+		if r := d.cluster.dir.byID[id]; r != nil && r.dormant && !d.cluster.canWake(r) {
 			d.cluster.reassign(r)
 		}
 	}
@@ -172,9 +173,6 @@ func (d *Driver) repair(left *budget) {
 		if r == nil {
 			break
 		}
-		if c.reassign(r) {
-			continue // its review has queued it again
-		}
 		if !counted {
 			c.influence()
 			counted = true
@@ -183,6 +181,7 @@ func (d *Driver) repair(left *budget) {
 		switch p := check(c, r); {
 		case p.wholeSet:
 			c.checkQueue.Delete(r.rest())
+		case c.reassign(r): // its review has queued it again
 		case p.op != nil && p.op.kind == kindSplit && left.splitBytes <= 0:
 			paced = append(paced, r.repairItem())
 		case p.op != nil && p.op.kind == kindSplit:

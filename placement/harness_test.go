@@ -148,7 +148,7 @@ func verify(t testing.TB, c *cluster) {
 				t.Fatalf("n%d does not hold %v", p.GetNodeId(), r.id())
 			}
 		}
-		if r.leader != 0 {
+		if r.leader != 0 && !r.dormant {
 			leads[r.leader]++
 		}
 		h := c.assess(r)
@@ -171,11 +171,8 @@ func verify(t testing.TB, c *cluster) {
 	if want := fmt.Sprint(tolerates, under, missing, changing, halted); got != want {
 		t.Fatalf("tolerates, under, missing, changing and halted are %s, want %s", got, want)
 	}
-	slices.Sort(leaderless)
-	if count, named := c.leaderless(); count != len(leaderless) ||
-		!slices.Equal(named, leaderless[:min(count, maxNamed)]) {
-		t.Fatalf("%d ranges are leaderless, among them %v; want %v", count, named, leaderless)
-	}
+	verifyLeaderless(t, c, leaderless)
+	verifyDormant(t, c)
 	if !reflect.DeepEqual(c.noAnomalies, &anomalies{}) {
 		t.Fatalf("the shared empty anomalies were modified: %+v", c.noAnomalies)
 	}
@@ -187,6 +184,22 @@ func verify(t testing.TB, c *cluster) {
 			t.Fatalf("%v holds %d leads %d, should be %d and %d", id, n.holds.Len(), n.leads.Len(),
 				holds[id], leads[id])
 		}
+	}
+}
+
+// verifyLeaderless checks the leaderless ranges. Those that are named are the lowest, but a dormant
+// replica set offers its longest waiting ranges instead.
+func verifyLeaderless(t testing.TB, c *cluster, want []ids.RangeID) {
+	t.Helper()
+	slices.Sort(want)
+	count, named := c.leaderless()
+	ok := slices.Equal(named, want[:min(len(want), maxNamed)])
+	if c.stranded > 0 {
+		ok = len(slices.Compact(named)) == min(count, maxNamed) &&
+			!slices.ContainsFunc(named, func(id ids.RangeID) bool { return !slices.Contains(want, id) })
+	}
+	if count != len(want) || !ok {
+		t.Fatalf("%d ranges are leaderless, among them %v; want %v", count, named, want)
 	}
 }
 

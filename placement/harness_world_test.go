@@ -33,6 +33,11 @@ type world struct {
 	sent     int
 	config   Config // for future drivers
 	lastID   ids.RangeID
+
+	sleepAfter time.Duration // how long a user range is idle before it sleeps; 0 for never
+	woken      int           // dormant replicas that commands or replies have loaded
+	listings   int           // full reports with marks that nodes have begun
+	loseWakes  int           // how many more replies with wakes are lost
 }
 
 type simNode struct {
@@ -46,6 +51,7 @@ type simNode struct {
 	noSnaps    bool          // learners here never catch up
 	haltsAfter time.Duration // replicas halt after this long on the node; 0 for never
 	started    time.Duration
+	simMarks
 }
 
 type simRange struct {
@@ -63,6 +69,9 @@ type simRange struct {
 	writes, reads float64
 	hot           string // reason reported for not splitting a hot range
 	halted        []uint64
+
+	asleep bool
+	usedAt time.Duration
 }
 
 const tick = 100 * time.Millisecond
@@ -105,6 +114,7 @@ func (w *world) addRange(id ids.RangeID, start, end []byte) {
 // start adds a node whose store ID is derived from its node ID.
 func (w *world) start(id ids.NodeID) *simNode {
 	n := &simNode{id: id, up: true, full: true, dirty: make(map[ids.RangeID]bool), started: w.now}
+	n.simMarks = newSimMarks()
 	n.desc = &metapb.NodeDescriptor{
 		NodeId: uint64(id), StoreId: 1000 + uint64(id), Address: fmt.Sprintf("h%d:1", id), Life: 1,
 	}
@@ -196,7 +206,10 @@ func (w *world) ids() []ids.RangeID {
 
 func (w *world) step() {
 	for _, id := range w.ids() {
-		w.live(w.ranges[id])
+		if r := w.ranges[id]; !r.asleep {
+			w.live(r)
+			w.sleepIfIdle(r)
+		}
 	}
 	for _, n := range w.nodes {
 		if n.up {
@@ -269,6 +282,7 @@ func (r *simRange) voters() []uint64 {
 
 func (w *world) markDirty(r *simRange) {
 	if r.leader != 0 {
+		r.usedAt = w.now
 		w.node(r.leader).dirty[ids.RangeID(r.desc.GetRangeId())] = true
 	}
 }
@@ -287,7 +301,7 @@ func (w *world) report(n *simNode) {
 			continue
 		}
 		msg.Leaders++
-		if n.full || n.dirty[id] {
+		if n.full && n.part == 0 || n.dirty[id] {
 			f := &metapb.RangeFact{Descriptor_: r.desc, LeaderNode: uint64(n.id), Term: r.term,
 				Stats: &metapb.RangeStats{ValueBytes: r.bytes}, CpuMicrosPerSecond: r.cpu,
 				WritesPerSecond: r.writes, ReadsPerSecond: r.reads, HotBecause: r.hot, Halted: r.halted}
@@ -299,6 +313,7 @@ func (w *world) report(n *simNode) {
 			msg.Facts = append(msg.Facts, f)
 		}
 	}
+	w.fillMarks(n, msg)
 	driver := w.node(w.driver)
 	if !driver.up || w.rng.Float64() < w.loss {
 		return
@@ -311,8 +326,13 @@ func (w *world) report(n *simNode) {
 	if w.rng.Float64() < w.loss {
 		return // the node must resend everything
 	}
+	if len(reply.GetWake()) > 0 && w.loseWakes > 0 {
+		w.loseWakes--
+		return
+	}
 	clear(n.dirty)
-	n.full = reply.GetWantFull()
+	n.full = msg.More || reply.GetWantFull()
+	w.marksAnswered(n, msg, reply)
 	for _, o := range reply.GetOrders() {
 		w.execute(n, o)
 	}
@@ -360,6 +380,7 @@ func (w *world) quiet(d time.Duration) {
 
 // execute executes or rejects a command as a range's leader would.
 func (w *world) execute(n *simNode, o *metapb.Order) {
+	w.load(n, o.GetRangeId(), o.GetOtherRangeId())
 	r := w.ranges[ids.RangeID(o.GetRangeId())]
 	if r == nil || r.leader != n.id || r.desc.GetGeneration() != o.GetGeneration() {
 		w.refused++

@@ -190,12 +190,12 @@ func (s step) effect(
 		add(s.node, -1, 0, held.negative())
 	case transferLeader:
 		add(s.node, 0, +1, led)
-		if r.leader != 0 {
+		if r.leader != 0 && !r.dormant {
 			add(r.leader, 0, -1, led.negative())
 		}
 	case merge: // a merge does not change any node's bytes or load
 		if right := c.dir.byID[s.other]; right != nil && right.leader != 0 {
-			add(right.leader, 0, -1, none)
+			add(right.leader, 0, -boolToInt(!right.dormant), none)
 			for _, p := range right.desc.GetReplicas() {
 				add(ids.NodeID(p.GetNodeId()), -1, 0, none)
 			}

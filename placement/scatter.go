@@ -312,7 +312,7 @@ func (s *spanScan) take(r *rangeState) {
 	for _, p := range r.desc.GetReplicas() {
 		s.of(ids.NodeID(p.GetNodeId())).replicas++
 	}
-	if r.leader != 0 {
+	if r.leader != 0 && !r.dormant {
 		s.of(r.leader).leaders++
 	}
 	if op := s.c.opByRange[r.id()]; op != nil {
@@ -339,7 +339,7 @@ func (s *spanScan) foresee(op *operator) {
 func (s *spanScan) spreadLeads() (uneven bool) {
 	for _, r := range s.ranges {
 		from := s.c.nodes[r.leader]
-		if from == nil {
+		if from == nil || r.dormant {
 			continue
 		}
 		var to *node

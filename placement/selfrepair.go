@@ -17,7 +17,8 @@ import (
 // node. To the cluster that is the permanent failure of one node, which is safe if each of the
 // node's ranges has:
 //
-//   - a leader on another node, which therefore has every committed entry;
+//   - a leader on another node, which therefore has every committed entry. For a dormant range,
+//     the quorum below has them, because it has confirmed the mark;
 //   - a quorum of other voters that are responding, and that have just read their data back from
 //     disk. Damage is otherwise found only when a block happens to be read, so a second damaged
 //     node could look healthy;
@@ -235,7 +236,9 @@ func (c *cluster) riskWithout(r *rangeState, n *node, stores StoreStates) *repai
 		return decide(repairUnsafe, "%v would have no quorum without %v, because it cannot count on %s", r.id(), n.id, names(down))
 	case len(verifying) > 0:
 		return decide(repairPending, "the data on %s is being verified", names(verifying))
-	case c.hasNoLeader(r) || r.leader == n.id || stores[r.leader] != storeIntact:
+	case r.dormant && r.doubted&^r.bitOf(n.id) != 0:
+		return decide(repairPending, "the dormant replicas of %v have not all reported yet", r.id())
+	case c.hasNoLeader(r) || !r.dormant && (r.leader == n.id || stores[r.leader] != storeIntact):
 		return decide(repairPending, "%v has no leader on another node yet", r.id())
 	}
 	return nil

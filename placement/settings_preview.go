@@ -232,7 +232,7 @@ func (p *preview) evaluate(r *rangeState, rule *rules.Rule) part {
 	if a.moves > 0 { // a new replica may land on a preferred node
 		best = min(best, o.best)
 	}
-	if lead := p.c.nodes[r.leader]; lead != nil {
+	if lead := p.c.nodes[r.leader]; lead != nil && !r.dormant {
 		a.leader = !rule.Allows(lead.labels) || best < rule.Preference(lead.labels)
 	}
 	return a

@@ -179,7 +179,7 @@ func (c *cluster) nodeStatus(n *node) *adminpb.NodeStatus {
 		Version:       n.binaryVersion,
 
 		Dormancy:            n.marks.reported,
-		Unconfirmed:         uint32(n.marks.unconfirmed),
+		Unconfirmed:         uint32(n.marks.unconfirmedNow()),
 		Standing:            n.membership,
 		ReplicaBytes:        uint64(max(0, n.load.bytes)),
 		CpuMicrosPerSecond:  uint64(max(0, n.load.cpu)),

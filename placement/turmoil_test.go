@@ -32,7 +32,9 @@ func (u *faultInjector) inject() {
 		u.revive()
 	case 2:
 		all := w.ids()
-		w.split(all[w.rng.IntN(len(all))], w.newID())
+		id := all[w.rng.IntN(len(all))]
+		w.use(id)
+		w.split(id, w.newID())
 	case 3:
 		if w.rng.IntN(2) == 0 {
 			_, err := w.want(n.id, memberDraining)
@@ -75,6 +77,9 @@ func (u *faultInjector) inject() {
 }
 
 func (u *faultInjector) revive() {
+	if u.down != nil && u.sleepAfter > 0 && u.rng.IntN(2) == 0 {
+		u.restart(u.down)
+	}
 	if u.down != nil {
 		u.down.up, u.down.full, u.down.started, u.down = true, true, u.world.now, nil
 	}
@@ -118,7 +123,16 @@ func (u *faultInjector) serving(seed uint64) {
 // and driver changes all happen together. No range loses quorum, and the cluster converges.
 func TestTurmoilWithAdminOperationsConverges(t *testing.T) {
 	t.Parallel()
-	for seed := range seeds(1, 2) {
+	turmoil(t, seeds(1, 2), 0)
+}
+
+func TestTurmoilWithDormantRangesConverges(t *testing.T) {
+	t.Parallel()
+	turmoil(t, seeds(2, 20), 2*time.Second)
+}
+
+func turmoil(t *testing.T, count uint64, sleepAfter time.Duration) {
+	for seed := range count {
 		w := newWorld(t, 200+seed, 12)
 		w.config = Config{MergeBelow: defaults.MergeBelow, MergeAfter: time.Minute}
 		w.nodes = nil
@@ -129,7 +143,7 @@ func TestTurmoilWithAdminOperationsConverges(t *testing.T) {
 			w.join("zone=" + string("bcabc"[i]))
 		}
 		w.runUntil(20*time.Minute, "every range has three replicas", w.allHave(3))
-		w.loss = 0.1
+		w.loss, w.sleepAfter = 0.1, sleepAfter
 		u := &faultInjector{world: w, gone: map[ids.NodeID]bool{}, drained: map[ids.NodeID]bool{}}
 		for range 60 {
 			u.inject()
@@ -167,6 +181,7 @@ func TestTurmoilWithAdminOperationsConverges(t *testing.T) {
 		t.Logf("executed %v, %d swaps, %d nodes of %d gone, %d refusals", w.executed, w.swaps,
 			len(u.gone), len(w.nodes), w.refused)
 		verify(t, w.node(w.driver).d.cluster)
+		w.checkMarks()
 	}
 }
 
