@@ -295,7 +295,7 @@ func (c *Core) join(now time.Duration, w *Watch) {
 	for _, q := range w.segments[1:] {
 		p := kept[len(kept)-1]
 		together := p.idle() && q.idle() &&
-			(p.at == q.at && p.feed == q.feed && c.sameRange(p, q) || c.joinsDormant(p, q))
+			(p.at == q.at && p.feed == q.feed && c.sameRange(p, q) || c.joinsDormant(now, p, q))
 		if !together {
 			kept = append(kept, q)
 			continue
@@ -313,6 +313,7 @@ func (c *Core) join(now time.Duration, w *Watch) {
 		n := p.feed.node
 		c.unsubscribe(p, true)
 		c.subscribe(now, p, n)
+		p.grown = true
 	}
 }
 

@@ -142,6 +142,8 @@ type segment struct {
 	ranges  int           // how many ranges the subscription spans, at most
 	dormant bool          // dormant replicas serve the subscription
 	changed hlc.Timestamp // the version of the last change that has arrived
+	grown   bool          // the subscription is the result of a join
+	apart   time.Duration // until then, it does not join its predecessor
 
 	call    *Call         // the leader search in progress
 	misses  int           // consecutive failed subscriptions
@@ -223,11 +225,15 @@ func (c *Core) route(now time.Duration, p *segment) {
 			return
 		}
 		if e.leader == 0 || !c.healthy(now, e.leader) {
-			if p.id != 0 || p.at == 0 || bytes.Compare(e.end(), p.end) >= 0 {
+			end := e.end()
+			if p.id == 0 {
+				end = c.reach(p, e, 0) // one search serves a run of dormant ranges
+			}
+			if p.id != 0 || p.at == 0 || bytes.Compare(end, p.end) >= 0 {
 				c.findLeader(now, p)
 				return
 			}
-			rest := c.splitSegment(p, e.end()) // so that the later ranges do not wait for this one
+			rest := c.splitSegment(p, end) // so that the later ranges do not wait for this one
 			c.findLeader(now, p)
 			p = rest
 			continue
@@ -237,7 +243,7 @@ func (c *Core) route(now time.Duration, p *segment) {
 			return
 		}
 		c.unsubscribe(p, true)
-		end := c.reach(p, e)
+		end := c.reach(p, e, e.leader)
 		if bytes.Compare(end, p.end) >= 0 {
 			c.subscribe(now, p, e.leader)
 			return
@@ -296,7 +302,7 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 	c.nextID++
 	p.id, p.feed, p.joined, p.dormant = c.nextID, c.feed(n), false, false
-	p.feed.segments[p.id], p.feed.sorted = p, nil
+	p.feed.segments[p.id], p.feed.sorted, p.grown = p, nil, false
 	if p.watch.Prompt {
 		p.feed.prompt++
 	}

@@ -2,8 +2,10 @@ package core
 
 import (
 	"bytes"
+	"slices"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -14,14 +16,20 @@ import (
 // The cache says which ranges are dormant. A wrong hint costs a round trip, and the node's response
 // corrects it.
 
-// reach returns how far one subscription at e's leader can cover p, which starts in e.
-func (c *Core) reach(p *segment, e *entry) (end []byte) {
+// rejoinAfter is the pause after a node has refused a joined segment. The cache may be wrong about
+// that node's replicas, and the next attempt would then fail too.
+const rejoinAfter = time.Minute
+
+// reach returns how far one subscription at n can cover p, which starts in e. n is 0 if the node is
+// not known yet.
+func (c *Core) reach(p *segment, e *entry, n ids.NodeID) (end []byte) {
 	p.ranges, end = 1, e.end()
 	if !e.dormant {
 		return end
 	}
 	c.cache.overlapping(end, p.end, func(next *entry) bool {
-		if !next.dormant || next.suspect || !next.holds(e.leader) || !bytes.Equal(next.start, end) {
+		if !next.dormant || next.suspect || n != 0 && !next.holds(n) ||
+			!bytes.Equal(next.start, end) {
 			return false
 		}
 		p.ranges, end = p.ranges+1, next.end()
@@ -57,14 +65,21 @@ func (c *Core) splitAtAwake(now time.Duration, p *segment, r *kv.Response) bool 
 	}
 	// Each such response clears a hint, so the segment needs no backoff.
 	e.dormant = false
-	c.route(now, p)
+	w, refusedJoin := p.watch, p.grown && !p.joined
+	if c.route(now, p); refusedJoin {
+		i, found := slices.BinarySearchFunc(w.segments, e.start,
+			func(q *segment, key []byte) int { return bytes.Compare(q.start, key) })
+		if found {
+			w.segments[i].apart = now + rejoinAfter
+		}
+	}
 	return true
 }
 
 // joinsDormant reports whether p's subscription can take over that of its successor q. The result
 // resumes at the lower of their versions, so neither may have received a change above that.
-func (c *Core) joinsDormant(p, q *segment) bool {
-	if !p.dormant || !q.dormant || p.ranges+q.ranges > kv.MaxDormantRanges ||
+func (c *Core) joinsDormant(now time.Duration, p, q *segment) bool {
+	if !p.dormant || !q.dormant || now < q.apart || p.ranges+q.ranges > kv.MaxDormantRanges ||
 		max(p.changed, q.changed) > min(p.at, q.at) {
 		return false
 	}

@@ -41,6 +41,8 @@ type Range struct {
 	// Frozen, if not nil, is returned for every request. It simulates a range that is being merged
 	// into its left neighbour.
 	Frozen *kv.Response
+	// Dormant lets any node serve watches that have no change to deliver. A write clears it.
+	Dormant bool
 }
 
 // Cluster is the state of the model.
@@ -210,6 +212,7 @@ func (c *Cluster) descriptors(start, end []byte) (all [][]byte) {
 // serve runs an admitted request.
 func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 	read := r.Verb.Reads()
+	rg.Dormant = rg.Dormant && read
 	if read && r.Timestamp != 0 && r.Timestamp < c.Oldest {
 		out.Code = kv.CodeBelowThreshold
 		out.Message = "data at that timestamp has been garbage collected"
@@ -532,6 +535,7 @@ func (c *Cluster) Lookup(r *adminpb.LookupRequest) *adminpb.LookupReply {
 		if hit && (r.Limit == 0 || len(out.Ranges) < int(r.Limit)) {
 			out.Ranges = append(out.Ranges, &adminpb.RangeInfo{
 				Descriptor_: proto.CloneOf(rg.Desc), LeaderNode: uint64(rg.Leader),
+				Dormant: rg.Dormant,
 			})
 		}
 	}

@@ -26,6 +26,7 @@ type watch struct {
 	at         hlc.Timestamp
 	joined     bool
 	generation uint64 // the range's generation at subscription
+	dormant    bool   // dormant replicas serve it
 }
 
 // Watches returns an empty set of watches on a node.
@@ -44,6 +45,7 @@ func (w *Watches) Handle(r *kv.Request) {
 			})
 			return
 		}
+		x.dormant = rg != nil && rg.Dormant && r.Flags&kv.FlagDormant != 0
 		w.list = append(w.list, x)
 	case kv.VerbWatchEnd:
 		w.list = slices.DeleteFunc(w.list, func(x *watch) bool { return x.id == r.ID })
@@ -85,7 +87,7 @@ func (w *Watches) Fill() (list []kv.Response) {
 // Stamp applies a client's clock stamp to every range that the node leads.
 func (w *Watches) Stamp(ts hlc.Timestamp) {
 	for _, rg := range w.cluster.Ranges {
-		if rg.Leader == w.node {
+		if rg.Leader == w.node || rg.Dormant {
 			rg.Clock = max(rg.Clock, ts)
 		}
 	}
@@ -95,6 +97,12 @@ func (w *Watches) Stamp(ts hlc.Timestamp) {
 // there is nothing to report.
 func (w *Watches) next(x *watch) *kv.Response {
 	c, out := w.cluster, &kv.Response{ID: x.id}
+	if x.dormant {
+		return w.nextDormant(x)
+	} else if rg := c.Holder(x.start); rg != nil && rg.Dormant {
+		out.Code = kv.CodeUnavailable // it has gone to sleep
+		return out
+	}
 	rg := c.admit(w.node, &kv.Request{Verb: kv.VerbScan, Key: x.start, End: x.end}, out)
 	switch {
 	case rg == nil:
@@ -115,6 +123,28 @@ func (w *Watches) next(x *watch) *kv.Response {
 		return nil
 	}
 	x.joined, x.generation = true, rg.Desc.GetGeneration()
+	return out
+}
+
+// nextDormant is next for a watch on dormant ranges.
+func (w *Watches) nextDormant(x *watch) *kv.Response {
+	c, out, at := w.cluster, &kv.Response{ID: x.id, Count: kv.Dormant}, hlc.MaxTimestamp
+	for key := x.start; bytes.Compare(key, x.end) < 0; key = c.Holder(key).Desc.End {
+		rg, missed := c.Holder(key), &kv.Response{}
+		c.changes(&watch{start: key, end: rg.Desc.End, at: x.at}, rg.Clock, missed)
+		if rg.Dormant = rg.Dormant && len(missed.Rows) == 0; !rg.Dormant ||
+			rg.Desc.ReplicaOn(uint64(w.node)) == nil {
+			out.Code, out.ResumeKey = kv.CodeWrongRange, key
+			return out
+		}
+		rg.Clock = max(rg.Clock, x.at)
+		at = min(at, rg.Clock)
+	}
+	if x.joined {
+		x.at = at
+		return nil
+	}
+	x.joined, out.Timestamp = true, x.at
 	return out
 }
 
