@@ -152,6 +152,9 @@ type waiter struct {
 	thorough bool    // wait for all live voters, even after a majority has answered
 	pending  []*peer // those that have yet to answer
 	answered []*peer
+	// recompare is set once an agreement that it relied on has lapsed. Further requests then
+	// include all its marks.
+	recompare bool
 	// finish runs under the lock, and returns what must run after it. It is nil once it has run.
 	finish func(outcomes []Outcome) func()
 }
@@ -230,6 +233,13 @@ func (s *Set) check(w *waiter, after callbacks) callbacks {
 	return after
 }
 
+// served is a waiter in a request. relies is set if the request omits marks to which the peer has
+// agreed before.
+type served struct {
+	*waiter
+	relies bool
+}
+
 // poll prepares a request to a peer for its queued waiters, unless one is in flight.
 func (s *Set) poll(p *peer, after callbacks) callbacks {
 	if p.asking {
@@ -240,17 +250,23 @@ func (s *Set) poll(p *peer, after callbacks) callbacks {
 		Timestamp: uint64(s.cfg.Clock.Peek()), Incarnation: p.incarnation, Position: p.position,
 	}
 	var compared []*Entry
+	var waiters []served
 	n := 0
 	for ; n < len(p.queue) && len(compared) < maxCompared; n++ {
-		for _, e := range p.queue[n].entries {
-			if e.voters != nil && e.voters.bit(p)&^e.agreeing() != 0 {
+		w := served{waiter: p.queue[n]}
+		for _, e := range w.entries {
+			switch {
+			case e.voters == nil || e.voters.bit(p) == 0:
+			case e.voters.bit(p)&e.agreeing() != 0 && !w.recompare:
+				w.relies = true
+			default:
 				h := e.Mark.Header()
 				r.RangeIds = append(r.RangeIds, uint64(h.Range))
 				r.Terms, compared = append(r.Terms, uint64(h.Term)), append(compared, e)
 			}
 		}
+		waiters = append(waiters, w)
 	}
-	waiters := slices.Clone(p.queue[:n])
 	p.queue = slices.Delete(p.queue, 0, n)
 	return append(after, func() {
 		s.cfg.Compare(p.node, r, func(reply *metapb.CompareMarksReply, err error) {
@@ -264,23 +280,28 @@ func (s *Set) poll(p *peer, after callbacks) callbacks {
 
 // replied handles the end of a request. reply is nil if it has failed.
 func (s *Set) replied(
-	p *peer, ts hlc.Timestamp, compared []*Entry, waiters []*waiter,
+	p *peer, ts hlc.Timestamp, compared []*Entry, waiters []served,
 	reply *metapb.CompareMarksReply,
 ) {
 	s.mu.Lock()
 	var after callbacks
 	if reply != nil {
 		after = s.apply(p, ts, compared, reply)
-	} else if !p.failing {
+	} else { // also if it was failing already: a follower may have started since
 		p.failing = true
 		after = s.endStalled()
 	}
 	for _, w := range waiters {
+		if w.relies && reply.GetResetAll() && w.finish != nil {
+			// The reply says nothing about the omitted marks, so it does not dispute them.
+			w.recompare, p.queue = true, append(p.queue, w.waiter)
+			continue
+		}
 		w.pending = slices.DeleteFunc(w.pending, func(o *peer) bool { return o == p })
 		if reply != nil {
 			w.answered = append(w.answered, p)
 		}
-		after = s.check(w, after)
+		after = s.check(w.waiter, after)
 	}
 	if p.asking = false; len(p.queue) > 0 {
 		after = s.poll(p, after)

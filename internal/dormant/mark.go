@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -152,14 +153,26 @@ func Parse(data []byte) (Mark, error) {
 		r.number()
 	}
 	if rest := r.text(); rest != "" {
-		if err := proto.Unmarshal([]byte(rest), &metapb.RangeDescriptor{}); err != nil {
+		d := &metapb.RangeDescriptor{}
+		if err := proto.Unmarshal([]byte(rest), d); err != nil {
 			return "", fmt.Errorf("the mark of a dormant replica is damaged: %w", err)
 		}
+		// These would override the parts that are checked here.
+		r.damaged = r.damaged || d.RangeId|d.Generation != 0 ||
+			len(d.Start)+len(d.End)+len(d.Replicas) > 0
 	}
-	if r.damaged || start >= end || h.Range == 0 || h.Term == 0 {
+	if r.damaged || start >= end || h.Range == 0 || h.Term == 0 || m.repeatsNode() {
 		return "", errors.New("the mark of a dormant replica is damaged")
 	}
 	return m, nil
+}
+
+// repeatsNode reports whether a node has two voters, which would count twice toward a majority.
+func (m Mark) repeatsNode() bool {
+	var room [MaxVoters]ids.NodeID
+	nodes := m.appendNodes(room[:0])
+	slices.Sort(nodes)
+	return len(slices.Compact(nodes)) < len(nodes)
 }
 
 // Start returns the range's first key.
