@@ -124,8 +124,8 @@ func (c *checker) check(ctx context.Context) error {
 		if live[id] = n.GetLive() && !n.GetDiskStalled(); live[id] && id != c.self {
 			peers = append(peers, id)
 		}
-		if id == c.self && n.GetUnconfirmed() > 0 && !(c.selfOnly && status.GetLeaderless() > 0) {
-			return fmt.Errorf("%d dormant replicas on this node are not known to be up to date yet", n.GetUnconfirmed())
+		if live[id] && c.awaitsMarks(status, n) {
+			return fmt.Errorf("%d dormant replicas on n%d are not known to be up to date yet", n.GetUnconfirmed(), id)
 		}
 	}
 	if err := c.checkPeers(ctx, peers); err != nil {
@@ -140,6 +140,16 @@ func (c *checker) check(ctx context.Context) error {
 		return err
 	}
 	return c.checkReplicas(ctx, v, own)
+}
+
+// awaitsMarks reports whether the check must wait for a live node's unconfirmed dormant replicas.
+// The driver wakes their ranges, unless those cannot elect a leader.
+func (c *checker) awaitsMarks(status *adminpb.StatusReply, n *adminpb.NodeStatus) bool {
+	own, unconfirmed := n.GetNode().GetNodeId() == c.self, uint64(n.GetUnconfirmed())
+	if c.selfOnly {
+		return own && unconfirmed > status.GetLeaderless()
+	}
+	return unconfirmed > 0 && (own || status.GetTolerates() == 0)
 }
 
 // checkPeers checks that the peers reach this node, and stops at the first error.
