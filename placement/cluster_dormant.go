@@ -70,7 +70,9 @@ type nodeMarks struct {
 func (m *nodeMarks) wanted() bool { return m.owed || m.dropped }
 
 // unconfirmedNow is an up-to-date lower bound, even if the node's review is pending.
-func (m *nodeMarks) unconfirmedNow() int { return max(m.unconfirmed, m.confirmed*boolToInt(m.owed)) }
+func (m *nodeMarks) unconfirmedNow() int {
+	return max(m.unconfirmed, m.confirmed*boolToInt(m.owed))
+}
 
 // repeatedWake is an obsolete replica that will be named again.
 type repeatedWake struct {
