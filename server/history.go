@@ -52,7 +52,12 @@ func newHistory(n *node) *nodeHistory {
 }
 
 func (h *nodeHistory) run(ctx context.Context) error {
-	observe := func() { h.Observe(h.observation()) }
+	n := h.n
+	limit := limitAlarm{alarms: &n.s.alarms, logger: n.cfg.Logger}
+	observe := func() {
+		limit.update(time.Now(), n.table.Dormancy(), n.store.Identity().Version())
+		h.Observe(h.observation())
+	}
 	observe()
 	return ctxtime.Every(ctx, history.ObserveEvery, observe)
 }

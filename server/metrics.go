@@ -61,7 +61,9 @@ func (n *node) emitMetrics(e metrics.Emitter) {
 		e.API(n.api.Stats())
 	}
 	e.Watches(n.table.Watches(), n.watch.Streams())
-	e.Ranges(n.table.Counters())
+	counters := n.table.Counters()
+	e.Ranges(counters)
+	e.Dormancy(n.table.Dormancy(), counters)
 	e.SplitsAndMerges(n.table)
 	n.emitKeyspaces(e)
 

@@ -253,8 +253,17 @@ groups:
           summary: "{{ $labels.instance }} is starved of CPU time, or throttled."
           runbook: "Free the machine's cores, or raise the CPU limit."
           runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
+      - alert: FlotillaReplicaLimitExceeded
+        expr: max by (job, instance) (flotilla_alarm{name="replica_limit"})
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} uses more ranges than --max-loaded-replicas allows in memory."
+          runbook: "`flotilla status` gives the cause. Raise `--max-loaded-replicas`, add memory or nodes, or finish an upgrade with `flotilla upgrade finalize`."
+          runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
       - alert: FlotillaNodeWarning
-        expr: max by (job, instance, name) (flotilla_alarm{severity="warning", name!~"slow_disk|cpu_starved|cpu_throttled|certificate_expiring"})
+        expr: max by (job, instance, name) (flotilla_alarm{severity="warning", name!~"slow_disk|cpu_starved|cpu_throttled|certificate_expiring|replica_limit"})
         for: 15m
         labels:
           severity: warning

@@ -48,7 +48,8 @@ const (
 	SlowLink        Kind = "slow_link"
 	Errors          Kind = "errors"
 	StuckLock       Kind = "stuck_lock"
-	Saturated       Kind = "cpu" // a node uses all its cores itself
+	Saturated       Kind = "cpu"           // a node uses all its cores itself
+	ReplicaLimit    Kind = "replica_limit" // the ranges in use exceed --max-loaded-replicas
 	BackupFailing   Kind = "backup_failing"
 	Quota           Kind = "quota"
 	NoBackup        Kind = "no_backup"
@@ -60,8 +61,8 @@ const (
 	SlowRequests    Kind = "slow_requests"
 )
 
-// The names of the alarms for SlowLink. The alarms for Throttled, Starved, SlowDisk and Recovering
-// have the name of their kind.
+// The names of the alarms for SlowLink. The alarms for Throttled, Starved, SlowDisk, Recovering and
+// ReplicaLimit have the name of their kind.
 const (
 	LongLinkAlarm = "long_round_trip" // too long for leases
 	TooFarAlarm   = "unsupported_round_trip"
@@ -123,6 +124,7 @@ var definitions = []definition{
 	{Errors, Warning, `"flotilla clients" shows whose requests fail; a quota, a full disk or a missing permission fails a call at once, while an unavailable node may only delay it`},
 	{StuckLock, Warning, ""},
 	{Saturated, Warning, `add cores or nodes; "flotilla hot --ranges" shows which ranges cause the load`},
+	{ReplicaLimit, Warning, ""},
 	{BackupFailing, Warning, "fix the error, and the backup's agent will continue"},
 	{Quota, Warning, `delete data, or raise the quota with "flotilla quota set"; "flotilla usage" shows what holds old versions`},
 	{NoBackup, Warning, "run flotilla backup init and flotilla backup run for this cluster"},
@@ -177,7 +179,8 @@ func New(k Kind, text string, nodes ...uint64) Finding {
 // OfAlarm returns the kind of a node's alarm.
 func OfAlarm(name string, problem bool) Kind {
 	switch k := Kind(name); {
-	case k == Throttled, k == Starved, k == SlowDisk, k == Recovering, k == DiskFull:
+	case k == Throttled, k == Starved, k == SlowDisk, k == Recovering, k == DiskFull,
+		k == ReplicaLimit:
 		return k
 	case name == "disk_nearly_full":
 		return DiskFull

@@ -1,12 +1,15 @@
 package metrics
 
 import (
+	"math"
 	"reflect"
 	"testing"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/flotilla-kv/flotilla/multiraft"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/store/rowcache"
 )
@@ -61,5 +64,21 @@ func TestEveryCounterIsExported(t *testing.T) {
 				t.Errorf("%s.Metrics.%s is not in /metrics", what, name)
 			}
 		}
+	}
+}
+
+func TestDormancyIsExported(t *testing.T) {
+	t.Parallel()
+	got := emitted(t, func(e Emitter) {
+		e.Dormancy(&metapb.Dormancy{Loaded: 1, Dormant: 2, Limit: math.MaxInt32},
+			ranges.Counters{Loads: 3, Unloads: 4, DormantReads: 5})
+	})
+	want := map[float64]string{
+		1: "flotilla_replicas_loaded", 2: "flotilla_replicas_dormant", 3: "flotilla_replica_loads_total",
+		4: "flotilla_replica_unloads_total", 5: "flotilla_dormant_reads_total",
+		math.Inf(1): "flotilla_replicas_loaded_limit",
+	}
+	if !reflect.DeepEqual(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
 }

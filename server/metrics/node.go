@@ -38,7 +38,7 @@ type Node struct {
 // Node emits the state of a running node.
 func (e Emitter) Node(n Node) {
 	e.Gauge("node_standing", "Membership state of this node: 0 active, 1 draining, 2 decommissioning, 3 decommissioned.", float64(n.State))
-	e.Gauge("replicas", "Replicas on this node.", float64(n.Replicas))
+	e.Gauge("replicas", "Replicas on this node, loaded or dormant.", float64(n.Replicas))
 	e.Gauge("leaders", "Ranges that this node leads.", float64(n.Leaders))
 	e.Gauge("disk_total_bytes", "Size of the file system that holds the data directory.",
 		float64(n.DiskTotal))

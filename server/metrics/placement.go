@@ -32,6 +32,7 @@ func (e Emitter) Placement(d *Driver) {
 		float64(s.GetUnderReplicated()))
 	e.Gauge("placement_leaderless", "Ranges that are unavailable because they have no leader.",
 		float64(s.GetLeaderless()))
+	e.Gauge("placement_dormant", "Idle ranges that have no leader, but can elect one. Those that cannot count as leaderless.", float64(s.GetDormant()))
 	e.Gauge("placement_tolerates", "Number of simultaneous node failures that every range can survive.", float64(s.GetTolerates()))
 	for _, node := range s.GetNodes() {
 		e.node(node)
@@ -100,6 +101,7 @@ func (e Emitter) node(s *adminpb.NodeStatus) {
 	e.Gauge("placement_node_standing", "Membership state of the node, with the values of flotilla_node_standing.", float64(s.GetStanding()), node)
 	e.Gauge("placement_node_leaders", "Ranges that the node leads.", float64(s.GetLeaders()), node)
 	e.Gauge("placement_node_replicas", "Replicas on the node.", float64(s.GetReplicas()), node)
+	e.Gauge("placement_node_unconfirmed", "The node's replicas of dormant ranges that are not known to be up to date. They do not count toward the failures tolerated.", float64(s.GetUnconfirmed()), node)
 	e.Gauge("placement_node_replica_bytes", "Size of the keys and values of all replicas on the node.",
 		float64(s.GetReplicaBytes()), node)
 	e.Gauge("placement_node_cpu_seconds_per_second", "CPU time used by the ranges that the node leads.", float64(s.GetCpuMicrosPerSecond())/1e6, node)

@@ -7,7 +7,7 @@ import (
 
 // Raft emits the totals over all Raft groups.
 func (e Emitter) Raft(m multiraft.Metrics) {
-	e.Gauge("raft_groups", "Raft groups on this node, one for each replica.", float64(m.Groups))
+	e.Gauge("raft_groups", "Raft groups on this node, one for each loaded replica.", float64(m.Groups))
 	e.Gauge("raft_groups_awake", "Raft groups that are ticking. Idle groups are quiescent.",
 		float64(m.Awake))
 	e.Gauge("raft_inbox_bytes", "Memory used by messages and tasks that are queued for Raft workers.",

@@ -41,7 +41,7 @@ func numbers() []panel {
 			`count(up` + ofCluster + `) - (sum(flotilla_ready` + ofCluster + `) or vector(0))`, "", bad},
 		{"Placement driver", "1 if the system range has a quorum and its leader can be scraped.", "short",
 			`max(flotilla_placement_drives` + ofCluster + `) or vector(0)`, "", good},
-		driver("Unavailable ranges", "leaderless", "Ranges without a leader.", bad),
+		driver("Unavailable ranges", "leaderless", "Ranges that need a leader and have none.", bad),
 		driver("Under-replicated", "under_replicated", "Ranges with too few live replicas.",
 			steps("green", "orange")),
 		driver("Failures tolerated", "tolerates", "Node failures that every range can survive.",
@@ -87,6 +87,14 @@ func charts() []panel {
 		{title: "Memory", unit: "bytes", legend: node, expr: "process_resident_memory_bytes" + ofNodes},
 		{title: "Round trip to the slowest peer", unit: "s", legend: node,
 			expr: "max by (instance) (flotilla_support_round_trip_seconds" + ofNodes + ")"},
+		{title: "Loaded replicas, share of the limit", unit: "percentunit", legend: node,
+			help: "At 100%, idle ranges become dormant. The limit is --max-loaded-replicas.",
+			expr: "flotilla_replicas_loaded" + ofNodes + " / flotilla_replicas_loaded_limit" + ofNodes},
+		{title: "Dormant replicas", unit: "short", legend: node,
+			expr: "flotilla_replicas_dormant" + ofNodes},
+		{title: "Replica loads", unit: "ops", legend: node,
+			help: "Each load of a dormant replica costs its range an election.",
+			expr: rate("flotilla_replica_loads_total" + ofNodes)},
 	}
 }
 

@@ -149,6 +149,8 @@ func scenarios() []scenario {
 		{"halt", 3, series{"flotilla_raft_replicas_halted_total": "0 0 1"}, "ReplicaHalted"},
 		{"disk error", 2, series{alarm("disk_error", "problem"): "1"}, "NodeProblem"},
 		{"throttled", 16, series{alarm("cpu_throttled", "warning"): "1"}, "NodeShortOfCPU"},
+		{"too many ranges in use", 16, series{alarm("replica_limit", "warning"): "1"},
+			"ReplicaLimitExceeded"},
 		{"no TLS", 16, series{alarm("no_tls", "warning"): "1"}, "NodeWarning"},
 		{"old certificate", 16, series{"flotilla_certificate_valid_seconds": "86400"},
 			"CertificateExpiring"},
