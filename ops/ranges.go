@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"iter"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
@@ -20,19 +21,72 @@ const (
 	gapRetryInterval = 100 * time.Millisecond
 )
 
+// LeaderOf returns the node that leads a range, or 0. A dormant range has no leader: its LeaderNode
+// only says where to send the next request.
+func LeaderOf(info *adminpb.RangeInfo) uint64 {
+	if info.GetDormant() {
+		return 0
+	}
+	return info.GetLeaderNode()
+}
+
 // ListRanges returns the ranges in a span, and descriptions of any gaps that persist.
 func ListRanges(
 	ctx context.Context, request *adminpb.ListRangesRequest,
 	ask func() (*adminpb.ListRangesReply, error),
 ) (all []*adminpb.RangeInfo, gaps []string, err error) {
-	start := request.GetStart()
-	err = AwaitNoGaps(ctx, func() (bool, error) {
-		request.Start = start
-		all, err = ListPages(request, ask)
-		gaps = FindGaps(all, start, request.GetEnd())
-		return len(gaps) > 0, err
+	gaps, err = VisitRanges(ctx, request, ask, func(page []*adminpb.RangeInfo) error {
+		all = append(all, page...)
+		return nil
 	})
 	return all, gaps, err
+}
+
+// VisitRanges is like ListRanges, but holds only one page at a time. It advances request.Start.
+func VisitRanges(
+	ctx context.Context, request *adminpb.ListRangesRequest,
+	ask func() (*adminpb.ListRangesReply, error), visit func(page []*adminpb.RangeInfo) error,
+) (gaps []string, err error) {
+	for more := true; more; {
+		var page []*adminpb.RangeInfo
+		var missing []string
+		err := AwaitNoGaps(ctx, func() (bool, error) {
+			reply, err := ask()
+			page = reply.GetRanges()
+			end := request.GetEnd()
+			if len(page) > 0 { // the next page may cover the rest
+				end = pageEnd(page)
+			}
+			missing = FindGaps(page, request.GetStart(), end)
+			// After one gap has persisted, waiting on every page would only slow the listing.
+			return len(missing) > 0 && len(gaps) == 0, err
+		})
+		if err == nil && len(page) > 0 {
+			err = visit(page)
+		}
+		if gaps = append(gaps, missing...); err != nil {
+			return gaps, err
+		}
+		more = advance(request, page)
+	}
+	return gaps, nil
+}
+
+func pageEnd(page []*adminpb.RangeInfo) []byte {
+	return page[len(page)-1].GetDescriptor_().GetEnd()
+}
+
+// advance moves a request past its page, and reports whether another page may follow.
+func advance(request *adminpb.ListRangesRequest, page []*adminpb.RangeInfo) bool {
+	end := request.GetEnd()
+	if len(end) == 0 {
+		end = []byte{kv.EndPrefix}
+	}
+	if len(page) == 0 || bytes.Compare(pageEnd(page), end) >= 0 {
+		return false
+	}
+	request.Start = pageEnd(page)
+	return true
 }
 
 // FindGaps describes the parts of a span that no listed range covers. An empty bound is unbounded.
@@ -74,26 +128,35 @@ func (c Conn) Ranges(
 	})
 }
 
+// KnownRanges is like Ranges, but fetches each page when it is needed. An error ends the sequence.
+func (c Conn) KnownRanges(
+	ctx context.Context, request *adminpb.ListRangesRequest,
+) iter.Seq[*adminpb.RangeInfo] {
+	return func(yield func(*adminpb.RangeInfo) bool) {
+		for more := true; more; {
+			reply, err := Call(ctx, c, adminpb.AdminClient.ListRanges, request)
+			for _, info := range reply.GetRanges() {
+				if !yield(info) {
+					return
+				}
+			}
+			more = err == nil && advance(request, reply.GetRanges())
+		}
+	}
+}
+
 // ListPages fetches all pages of a range list. It advances request.Start after each page.
 func ListPages(
 	request *adminpb.ListRangesRequest, ask func() (*adminpb.ListRangesReply, error),
 ) (all []*adminpb.RangeInfo, err error) {
 	for {
 		r, err := ask()
-		page := r.GetRanges()
-		if err != nil || len(page) == 0 {
+		if err != nil {
 			return all, err
 		}
-		all = append(all, page...)
-		last := page[len(page)-1].GetDescriptor_().GetEnd()
-		end := request.GetEnd()
-		if len(end) == 0 {
-			end = []byte{kv.EndPrefix}
-		}
-		if bytes.Compare(last, end) >= 0 {
+		if all = append(all, r.GetRanges()...); !advance(request, r.GetRanges()) {
 			return all, nil
 		}
-		request.Start = last
 	}
 }
 

@@ -88,3 +88,29 @@ func TestListRangesRetriesGapAfterSplit(t *testing.T) {
 		t.Errorf("gaps in an empty list: %q", got)
 	}
 }
+
+func TestVisitRangesRepeatsOnlyThePageWithAGap(t *testing.T) {
+	t.Parallel()
+	key := func(b byte) []byte { return []byte{kv.UserPrefix, b} }
+	request := &adminpb.ListRangesRequest{Start: key('a'), End: key('e')}
+	var log []string
+	gaps, err := VisitRanges(t.Context(), request, func() (*adminpb.ListRangesReply, error) {
+		at := request.Start[1]
+		log = append(log, "fetch "+string(at))
+		switch {
+		case at == 'd':
+			return &adminpb.ListRangesReply{}, nil
+		case len(log) == 3: // the range at "b" is missing once
+			at++
+		}
+		d := &metapb.RangeDescriptor{Start: key(at), End: key(at + 1)}
+		return &adminpb.ListRangesReply{Ranges: []*adminpb.RangeInfo{{Descriptor_: d}}}, nil
+	}, func(page []*adminpb.RangeInfo) error {
+		log = append(log, "visit "+string(page[0].Descriptor_.Start[1]))
+		return nil
+	})
+	want := []string{"fetch a", "visit a", "fetch b", "fetch b", "visit b", "fetch c", "visit c", "fetch d"}
+	if err != nil || !slices.Equal(log[:len(want)], want) || !slices.Equal(gaps, []string{`from "d" to "e"`}) {
+		t.Errorf("got %q, the gaps %q and %v", log, gaps, err)
+	}
+}

@@ -33,10 +33,9 @@ func walk(
 	visit func(ctx context.Context, start, end []byte) error,
 ) error {
 	start, end := span.Start, span.End
-	known, _ := c.Ranges(ctx, span) // only hints
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(rangesInFlight)
-	for _, r := range known {
+	for r := range c.KnownRanges(ctx, span) { // only hints
 		from, to := start, r.GetDescriptor_().GetStart()
 		if bytes.Compare(from, to) < 0 && bytes.Compare(to, end) < 0 && ctx.Err() == nil {
 			group.Go(func() error { return visit(ctx, from, to) })
