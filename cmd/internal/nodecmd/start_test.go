@@ -116,6 +116,7 @@ func TestPlacementFlagsAreCrossValidated(t *testing.T) {
 		"--merge-below is 41943040":      {"--merge-below=40MiB"},
 		"--merge-below is 1048576":       {"--range-size=1MiB", "--merge-below=1MiB"},
 		"--max-peers is 2":               {"--max-peers=2"},
+		"--max-loaded-replicas is 0":     {"--max-loaded-replicas=0"},
 		"--merge-after is -1s":           {"--merge-after=-1s"},
 		"--load-split-ops is 0":          {"--load-split-ops=0"},
 		"--load-split-cpu must not be 0": {"--load-split-cpu=0"},
