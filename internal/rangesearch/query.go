@@ -43,6 +43,7 @@ func (f *filter) matches(info *adminpb.RangeInfo) bool {
 		(!f.query.GetProblems() || f.hasProblem(info)) && f.inSpan(d) && f.matchesText(d)
 }
 
+// hasProblem also holds for a dormant range, whose LeaderNode is 0 only if it is unavailable.
 func (f *filter) hasProblem(info *adminpb.RangeInfo) bool {
 	isDown := func(r *metapb.Replica) bool { return f.down[r.GetNodeId()] }
 	return info.GetLeaderNode() == 0 || f.down[info.GetLeaderNode()] ||

@@ -40,7 +40,11 @@ func New(query *adminpb.RangeSearch) *Search {
 func (s *Search) Add(info *adminpb.RangeInfo) {
 	d := info.GetDescriptor_()
 	s.extend(d.GetStart(), d.GetEnd())
-	s.count(d.GetReplicas(), info.GetLeaderNode(), 1)
+	leader := info.GetLeaderNode()
+	if info.GetDormant() { // that node only gets the next request
+		leader = 0
+	}
+	s.count(d.GetReplicas(), leader, 1)
 	if !s.matches(info) {
 		return
 	}

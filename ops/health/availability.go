@@ -227,6 +227,7 @@ func (s *Report) addAvailability(found availability) {
 		return
 	}
 	s.Leaderless = max(s.Leaderless, found.lost)
+	s.Dormant = min(s.Dormant, s.Ranges-min(s.Ranges, s.Leaderless)) // the driver may not know yet
 	s.addProblem(finding.QuorumLost, fmt.Sprintf(
 		"%d of %s cannot serve reads or writes: a majority of their replicas is unreachable",
 		found.lost, humanize.Plural(s.Ranges, "range")))

@@ -17,7 +17,7 @@ import (
 
 // The values of Report.Health.
 const (
-	Healthy     = "healthy"     // every node is live, and every range has a leader and all its replicas
+	Healthy     = "healthy"     // every node is live, and every range is available and has all its replicas
 	Degraded    = "degraded"    // something needs attention, but no range is known to be unavailable
 	Unavailable = "unavailable" // some keys cannot be served, or the cluster's state is unknown
 )
@@ -37,6 +37,9 @@ type Report struct {
 	Tolerates         uint32 `json:"tolerates"`
 	Operators         uint64 `json:"operators"`
 	PausedBy          string `json:"paused_by,omitempty"` // who paused placement, and why
+	// Dormant counts the idle ranges that have no leader, but can elect one. Those that cannot are
+	// in Leaderless.
+	Dormant uint64 `json:"dormant,omitempty"`
 	// Collecting is set while a new placement driver is waiting for reports from some nodes.
 	Collecting bool     `json:"collecting,omitempty"`
 	Problems   []string `json:"problems"`
@@ -107,6 +110,10 @@ type Node struct {
 	BytesWritten uint64    `json:"write_bytes_per_second"`
 	BytesRead    uint64    `json:"read_bytes_per_second"`
 	Progress     *Progress `json:"progress,omitempty"`
+	// Dormancy is nil for a node of release 0.6.0 or earlier. Unconfirmed counts its replicas of
+	// dormant ranges that are not known to be up to date.
+	Dormancy    *Dormancy `json:"dormancy,omitempty"`
+	Unconfirmed uint32    `json:"unconfirmed,omitempty"`
 
 	lateBecauseOf uint64 // the node whose shortage of CPU time makes this one seem down, or 0
 
@@ -130,7 +137,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 		Leaderless: r.GetLeaderless(), ReplicationFactor: r.GetReplicationFactor(),
 		Tolerates: r.GetTolerates(), Operators: r.GetOperators(), PausedBy: r.GetPausedBy(),
 		Problems: r.GetProblems(), entries: finding.Entries(r),
-		Nodes: []Node{}, Collecting: r.GetCollecting(),
+		Nodes: []Node{}, Collecting: r.GetCollecting(), Dormant: r.GetDormant(),
 		MayLeave: r.GetMayLeave(), ClusterVersion: r.GetClusterVersion(),
 		OldestRelease: cmp.Or(r.GetOldestRelease(),
 			version.Cluster(r.GetClusterVersion()).OldestRelease()),
@@ -160,6 +167,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 	}
 	s.addSupport(r.GetNodes())
 	s.addMovements(r)
+	s.addUnconfirmed()
 	s.addBackups(r)
 	s.addHeldHistory(r)
 	s.addMode(r)
@@ -183,6 +191,7 @@ func newNode(n *adminpb.NodeStatus) Node {
 		Membership: MembershipName(n.GetStanding()), ReplicaBytes: n.GetReplicaBytes(),
 		CPUMicros: n.GetCpuMicrosPerSecond(), BytesWritten: n.GetWriteBytesPerSecond(),
 		BytesRead: n.GetReadBytesPerSecond(), metricsByPermission: d.MetricsByPermission,
+		Dormancy: newDormancy(n.GetDormancy()), Unconfirmed: n.GetUnconfirmed(),
 	}
 }
 
@@ -246,10 +255,14 @@ func (s *Report) Headline() string {
 		silent = " (" + strings.TrimPrefix(silent, ", ") + ")"
 		tolerates = strings.Replace(tolerates, "node", "more node", 1)
 	}
+	dormant := ""
+	if s.Dormant > 0 {
+		dormant = fmt.Sprintf(", %d dormant", s.Dormant)
+	}
 	return fmt.Sprintf(
-		"%s  %d of %s live%s · tolerates %s · %s, %d under-replicated, %d leaderless",
+		"%s  %d of %s live%s · tolerates %s · %s, %d under-replicated, %d leaderless%s",
 		s.Health, s.LiveNodes, humanize.Plural(s.members(), "node"), silent, tolerates,
-		humanize.Plural(s.Ranges, "range"), s.UnderReplicated, s.Leaderless)
+		humanize.Plural(s.Ranges, "range"), s.UnderReplicated, s.Leaderless, dormant)
 }
 
 // DownReason describes why the node is not live.

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"bufio"
 	"encoding/base64"
 	"encoding/hex"
 	"encoding/json"
@@ -47,10 +48,34 @@ func (w SafeJSON) Write(text []byte) (int, error) {
 
 // PrintTable prints tab-separated rows as aligned columns.
 func (a *App) PrintTable(header string, rows func(add func(format string, args ...any))) error {
-	w := tabwriter.NewWriter(a.Stdout, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(w, header)
-	rows(func(format string, args ...any) { fmt.Fprintf(w, format+"\n", args...) })
-	return w.Flush()
+	t := a.NewTable(header)
+	rows(t.Add)
+	return t.Flush()
+}
+
+// Table aligns tab-separated rows. It holds them until Flush.
+type Table struct {
+	out     *bufio.Writer
+	columns *tabwriter.Writer
+}
+
+// NewTable starts a table on standard output.
+func (a *App) NewTable(header string) *Table {
+	out := bufio.NewWriter(a.Stdout)
+	t := &Table{out: out, columns: tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)}
+	t.Add("%s", header)
+	return t
+}
+
+// Add adds a row.
+func (t *Table) Add(format string, args ...any) { fmt.Fprintf(t.columns, format+"\n", args...) }
+
+// Flush prints the rows so far. Later rows are aligned only with each other.
+func (t *Table) Flush() error {
+	if err := t.columns.Flush(); err != nil {
+		return err
+	}
+	return t.out.Flush()
 }
 
 // Logf prints a line to stderr.

@@ -35,10 +35,10 @@ func HealthCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "health",
 		Short: "Check cluster health (exit code 0: healthy, 10: unhealthy, 5: unreachable)",
-		Long: `Exit with code 0 if the cluster is healthy: every node is live, and every range has a leader and
-all its replicas. The exit code is 10 if the cluster responds but is not healthy, and 5 if no node
-responds. If you list several endpoints, the cluster must have at least that many nodes, counting
-decommissioned ones.
+		Long: `Exit with code 0 if the cluster is healthy: every node is live, and every range has all its
+replicas, and a leader unless it is dormant. The exit code is 10 if the cluster responds but is not
+healthy, and 5 if no node responds. If you list several endpoints, the cluster must have at least
+that many nodes, counting decommissioned ones.
 
 The responding node first probes every node with which it shares a range, so a node that has just
 failed is not reported as live.

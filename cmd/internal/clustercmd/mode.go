@@ -28,7 +28,8 @@ const modeHelp = `Show or change what the whole cluster lets its clients do.
 
 The command prints a version. Every acknowledged write is at or below it, and every transaction is
 complete or absent. That survives restarts and partitions. A change needs a majority of every range.
-If it is interrupted, flotilla health fails until you run it again.
+If it is interrupted, flotilla health fails until you run it again. A change also loads every dormant
+range, which costs an election for each.
 
 Node administration and backups always continue. After being offline, earlier versions cannot be
 read or watched. See docs/operate/standby.md.`

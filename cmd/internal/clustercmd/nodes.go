@@ -31,7 +31,10 @@ func nodesLsCommand(a *cli.App) *cobra.Command {
 		Short: "List nodes with their state, replicas, leaders, data and load",
 		Long: `List the nodes. DATA is the total size of a node's replicas. LOAD is the cost of the ranges that
 it leads: CPU time in cores, and bytes read and written per second. For a node that is draining or
-being decommissioned, the list also shows what remains to be moved.`,
+being decommissioned, the list also shows what remains to be moved.
+
+If some replicas are dormant, LOADED shows how many a node has in memory, out of its
+--max-loaded-replicas. LOADS is how often it has loaded a dormant one, over about a minute.`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
@@ -115,6 +118,8 @@ func nodeState(n *health.Node) string {
 		state = strings.Replace(n.DownReason(), "silent for", "silent", 1)
 	case n.ReadOnly:
 		state = "read-only"
+	case n.CatchingUp():
+		state = "live, catching up"
 	}
 	if n.Membership != "active" && n.Membership != "" {
 		state += ", " + n.Membership
@@ -128,27 +133,50 @@ func nodeLoad(n *health.Node) string {
 		humanize.Bytes(int64(n.BytesWritten+n.BytesRead)))
 }
 
-// printNodes prints the node table, with a LOCALITY column if any node has a locality.
+// nodeDormancy returns the node's LOADED, DORMANT and LOADS columns.
+func nodeDormancy(n *health.Node) string {
+	z := n.Dormancy
+	if z == nil || !n.Live {
+		return "-\t-\t-"
+	}
+	loaded := fmt.Sprint(z.Loaded)
+	if z.Limit != nil {
+		loaded += fmt.Sprintf(" of %d", *z.Limit)
+	}
+	return fmt.Sprintf("%s\t%d\t%.1f/s", loaded, z.Dormant, z.LoadsPerSecond)
+}
+
+// printNodes prints the node table. It has further columns if any node has a locality, or dormant
+// replicas.
 func printNodes(a *cli.App, nodes []health.Node) error {
 	located := slices.ContainsFunc(nodes, func(n health.Node) bool { return len(n.Locality) > 0 })
 	header := "NODE\tADDRESS\tHTTP\tSTATE\tREPLICAS\tLEADERS\tDATA\tLOAD\tDISK FREE\tVERSION"
 	if located {
 		header += "\tLOCALITY"
 	}
+	dormant := slices.ContainsFunc(nodes, func(n health.Node) bool {
+		return n.Live && n.Dormancy != nil && n.Dormancy.Dormant > 0
+	})
+	if dormant {
+		header += "\tLOADED\tDORMANT\tLOADS"
+	}
 	return a.PrintTable(header, func(add func(string, ...any)) {
 		for _, n := range nodes {
-			free, where := "-", ""
+			free, optional := "-", ""
 			if n.DiskBytes > 0 {
 				free = fmt.Sprintf("%s of %s", humanize.Bytes(int64(n.DiskFreeBytes)),
 					humanize.Bytes(int64(n.DiskBytes)))
 			}
 			if located {
-				where = "\t" + humanize.OrDash(strings.Join(n.Locality, ","))
+				optional = "\t" + humanize.OrDash(strings.Join(n.Locality, ","))
+			}
+			if dormant {
+				optional += "\t" + nodeDormancy(&n)
 			}
 			add("n%d\t%s\t%s\t%s\t%d\t%d\t%s\t%s\t%s\t%s%s", n.ID, n.Address,
 				humanize.OrDash(n.HTTPAddress), nodeState(&n), n.Replicas, n.Leaders,
 				humanize.Bytes(int64(n.ReplicaBytes)), nodeLoad(&n), free,
-				humanize.OrDash(n.Version), where)
+				humanize.OrDash(n.Version), optional)
 		}
 	})
 }

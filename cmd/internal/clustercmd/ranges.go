@@ -27,7 +27,7 @@ type rangeReport struct {
 	Start      string          `json:"start"`
 	End        string          `json:"end"`
 	Generation uint64          `json:"generation"`
-	Leader     uint64          `json:"leader"` // 0 if unknown
+	Leader     uint64          `json:"leader"` // 0 if unknown, or if the range is dormant
 	Replicas   []replicaReport `json:"replicas"`
 	SizeBytes  int64           `json:"size_bytes"`
 	Keys       int64           `json:"keys"`
@@ -39,6 +39,10 @@ type rangeReport struct {
 	StickyUntil       string `json:"sticky_until,omitempty"`
 	Sticky            bool   `json:"sticky,omitempty"`
 	StickyUntilMillis *int64 `json:"sticky_until_unix_ms,omitempty"`
+	// Dormant means that the range is idle, and has no leader until it is used. Unavailable is set
+	// only for a dormant range, if it cannot elect one.
+	Dormant     bool `json:"dormant,omitempty"`
+	Unavailable bool `json:"unavailable,omitempty"`
 	// HotKeys is set only by ranges show and placement explain.
 	HotKeys []observe.HotKey `json:"hot_keys,omitempty"`
 
@@ -67,9 +71,10 @@ func newRangeReport(i *adminpb.RangeInfo) rangeReport {
 		ID: d.GetRangeId(), Bounds: cli.BoundsOf(d),
 		Start: humanize.Key(d.GetStart()), End: humanize.Key(d.GetEnd()),
 		Generation: d.GetGeneration(),
-		Leader:     i.GetLeaderNode(), SizeBytes: s.GetKeyBytes() + s.GetValueBytes(),
+		Leader:     ops.LeaderOf(i), SizeBytes: s.GetKeyBytes() + s.GetValueBytes(),
 		Keys: s.GetKeys(), Versions: s.GetVersions(), Replicas: []replicaReport{},
 		StickyUntil: stickyText(d.GetStickyUntil()), Sticky: d.GetStickyUntil() != 0,
+		Dormant: i.GetDormant(), Unavailable: i.GetDormant() && i.GetLeaderNode() == 0,
 	}
 	if r.Sticky && d.GetStickyUntil() != math.MaxInt64 {
 		r.StickyUntilMillis = new(d.GetStickyUntil())
@@ -125,11 +130,17 @@ func (r *rangeReport) nodes() string {
 	return strings.Join(all, " ")
 }
 
-func leaderText(n uint64) string {
-	if n == 0 {
+// leaderText returns the LEADER column.
+func (r *rangeReport) leaderText() string {
+	switch {
+	case r.Unavailable:
+		return "dormant(unavailable)"
+	case r.Dormant:
+		return "dormant"
+	case r.Leader == 0:
 		return "none"
 	}
-	return fmt.Sprintf("n%d", n)
+	return fmt.Sprintf("n%d", r.Leader)
 }
 
 // RangesCommand returns the ranges command.
@@ -147,7 +158,9 @@ func rangesLsCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ls",
 		Short: "List the ranges in key order",
-		Args:  cli.ExactArgs(0),
+		Long: `List the ranges in key order. LEADER is "dormant" for an idle range that has left memory, and elects
+a leader when a request needs one. It is "dormant(unavailable)" if that range cannot elect one.`,
+		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			start, end, given, err := s.Bounds()
 			if err != nil {
@@ -160,23 +173,8 @@ func rangesLsCommand(a *cli.App) *cobra.Command {
 					request.End = kv.UserKey(nil, end)
 				}
 			}
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
-				page := func() (*adminpb.ListRangesReply, error) {
-					ctx, cancel := context.WithTimeout(cmd.Context(), a.Timeout) // for each page
-					defer cancel()
-					return ops.Call(ctx, c, adminpb.AdminClient.ListRanges, request)
-				}
-				all, gaps, err := ops.ListRanges(ctx, request, page)
-				if err != nil {
-					return err
-				}
-				for _, gap := range gaps {
-					a.Logf("note   no range is known %s: it has no leader, or its leader has not reported yet", gap)
-				}
-				ctx, cancel := context.WithTimeout(cmd.Context(), a.Timeout)
-				defer cancel()
-				clearLeadersWithoutQuorum(ctx, a, c, all)
-				return printRanges(a, all)
+			return a.WithClient(cmd.Context(), func(_ context.Context, c *client.Client) error {
+				return listRanges(cmd.Context(), a, c, request)
 			})
 		},
 	}
@@ -184,26 +182,54 @@ func rangesLsCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// printRanges prints a table, or one JSON object per line.
-func printRanges(a *cli.App, ranges []*adminpb.RangeInfo) error {
-	if a.IsJSON() {
-		for _, i := range ranges {
-			if err := a.PrintJSON(newRangeReport(i)); err != nil {
+// maxAlignedRows is how many rows ranges ls holds in order to align their columns.
+const maxAlignedRows = 100_000
+
+// listRanges prints a table, or one JSON object per line. The timeout applies to each page.
+func listRanges(
+	ctx context.Context, a *cli.App, c *client.Client, request *adminpb.ListRangesRequest,
+) error {
+	fetch := func() (*adminpb.ListRangesReply, error) {
+		ctx, cancel := context.WithTimeout(ctx, a.Timeout)
+		defer cancel()
+		return ops.Call(ctx, c, adminpb.AdminClient.ListRanges, request)
+	}
+	var quorums quorumCheck
+	table := a.NewTable("RANGE\tSTART\tEND\tGENERATION\tLEADER\tREPLICAS\tSIZE\tKEYS\tVERSIONS")
+	rows := 0
+	printRow := func(r rangeReport) error {
+		if a.IsJSON() {
+			return a.PrintJSON(r)
+		}
+		start, end := r.span()
+		table.Add("r%d\t%s\t%s\t%d\t%s\t%s\t%s\t%d\t%d", r.ID, start, end, r.Generation,
+			r.leaderText(), r.nodes(), humanize.Bytes(r.SizeBytes), r.Keys, r.Versions)
+		if rows++; rows%maxAlignedRows == 0 {
+			return table.Flush()
+		}
+		return nil
+	}
+	gaps, err := ops.VisitRanges(ctx, request, fetch, func(page []*adminpb.RangeInfo) error {
+		ctx, cancel := context.WithTimeout(ctx, a.Timeout)
+		defer cancel()
+		quorums.clearLeaders(ctx, c, page)
+		for _, i := range page {
+			if err := printRow(newRangeReport(i)); err != nil {
 				return err
 			}
 		}
 		return nil
+	})
+	if err != nil {
+		return err
 	}
-	return a.PrintTable("RANGE\tSTART\tEND\tGENERATION\tLEADER\tREPLICAS\tSIZE\tKEYS\tVERSIONS",
-		func(add func(string, ...any)) {
-			for _, i := range ranges {
-				r := newRangeReport(i)
-				start, end := r.span()
-				add("r%d\t%s\t%s\t%d\t%s\t%s\t%s\t%d\t%d", r.ID, start, end, r.Generation,
-					leaderText(r.Leader), r.nodes(), humanize.Bytes(r.SizeBytes), r.Keys,
-					r.Versions)
-			}
-		})
+	for _, gap := range gaps {
+		a.Logf("note   no range is known %s: it has no leader, or its leader has not reported yet", gap)
+	}
+	if quorums.printNote(a); a.IsJSON() {
+		return nil
+	}
+	return table.Flush()
 }
 
 func rangesShowCommand(a *cli.App) *cobra.Command {
@@ -236,7 +262,9 @@ func rangesShowCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				clearLeadersWithoutQuorum(ctx, a, c, []*adminpb.RangeInfo{r.GetRange()})
+				var quorums quorumCheck
+				quorums.clearLeaders(ctx, c, []*adminpb.RangeInfo{r.GetRange()})
+				quorums.printNote(a)
 				return printRange(a, r, hotKeysOf(ctx, c, r.GetRange().GetDescriptor_()))
 			})
 		},
@@ -262,8 +290,14 @@ func printRange(a *cli.App, reply *adminpb.ShowRangeReply, hot []observe.HotKey)
 		return a.PrintJSON(r)
 	}
 	start, end := r.span()
-	fmt.Fprintf(a.Stdout, "range       r%d, generation %d, leader %s\n", r.ID, r.Generation,
-		leaderText(r.Leader))
+	state := "leader " + r.leaderText()
+	switch {
+	case r.Unavailable:
+		state = "dormant and unavailable: it cannot elect a leader"
+	case r.Dormant:
+		state = "dormant: it elects a leader when a request needs one"
+	}
+	fmt.Fprintf(a.Stdout, "range       r%d, generation %d, %s\n", r.ID, r.Generation, state)
 	fmt.Fprintf(a.Stdout, "keys        from %s to %s\n", start, end)
 	fmt.Fprintf(a.Stdout, "holds       %s, %s, %s\n", humanize.Bytes(r.SizeBytes),
 		humanize.Plural(r.Keys, "key"), humanize.Plural(r.Versions, "version"))
@@ -289,27 +323,39 @@ func printRange(a *cli.App, reply *adminpb.ShowRangeReply, hot []observe.HotKey)
 		})
 }
 
-// clearLeadersWithoutQuorum removes the reported leader from each listed range that has lost its
-// quorum, and prints a note. It does nothing if it cannot determine which nodes are live.
-func clearLeadersWithoutQuorum(
-	ctx context.Context, a *cli.App, c *client.Client, ranges []*adminpb.RangeInfo,
+// quorumCheck finds the listed ranges that have lost their quorum.
+type quorumCheck struct {
+	fetched      bool
+	live         health.Liveness // nil if it is unknown which nodes are live
+	listed, lost int
+}
+
+// clearLeaders removes the reported leader from each range without a quorum. Only the first call
+// queries the nodes' liveness.
+func (q *quorumCheck) clearLeaders(
+	ctx context.Context, c *client.Client, ranges []*adminpb.RangeInfo,
 ) {
-	ctx, cancel := context.WithTimeout(ctx, ops.Extend(c, health.ListTimeout))
-	defer cancel()
-	r, err := ops.Call(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
-	if err != nil || r.GetRanges() == 0 {
-		return
-	}
-	live, lost := health.NewLiveness(r.GetNodes()), 0
-	for _, i := range ranges {
-		if live.LacksQuorum(i.GetDescriptor_()) {
-			i.LeaderNode = 0
-			lost++
+	if !q.fetched {
+		ctx, cancel := context.WithTimeout(ctx, ops.Extend(c, health.ListTimeout))
+		defer cancel()
+		r, err := ops.Call(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+		if q.fetched = true; err == nil && r.GetRanges() > 0 {
+			q.live = health.NewLiveness(r.GetNodes())
 		}
 	}
-	if lost > 0 {
+	q.listed += len(ranges)
+	for _, i := range ranges {
+		if q.live != nil && q.live.LacksQuorum(i.GetDescriptor_()) {
+			i.LeaderNode = 0
+			q.lost++
+		}
+	}
+}
+
+func (q *quorumCheck) printNote(a *cli.App) {
+	if q.lost > 0 {
 		a.Logf("note   %d of %s cannot serve reads or writes: a majority of their replicas is unreachable",
-			lost, humanize.Plural(len(ranges), "range"))
+			q.lost, humanize.Plural(q.listed, "range"))
 	}
 }
 

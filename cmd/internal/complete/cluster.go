@@ -2,6 +2,7 @@ package complete
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -27,6 +28,8 @@ const (
 	stepTimeout = 600 * time.Millisecond
 	// maxCompletionBytes limits how much one completion adds to a key.
 	maxCompletionBytes = 256
+	// maxRangesSearched is less than the placement driver lists in one reply.
+	maxRangesSearched = 10_000
 	// keySeparators end a segment of a key.
 	keySeparators = "/:"
 )
@@ -203,14 +206,21 @@ func zones(ctx context.Context, c *client.Client, _ string) (all []Candidate) {
 	return all
 }
 
-func ranges(ctx context.Context, c *client.Client, _ string) (all []Candidate) {
-	request := &adminpb.ListRangesRequest{}
-	listed, _ := ops.Conn{Client: c}.Ranges(ctx, request)
-	for _, r := range listed {
+// ranges lists the IDs of the first ranges in key order.
+func ranges(ctx context.Context, c *client.Client, prefix string) (all []Candidate) {
+	if prefix != "" && strings.TrimRight(prefix, "0123456789") != "r" {
+		return nil
+	}
+	searched := 0
+	for r := range (ops.Conn{Client: c}).KnownRanges(ctx, &adminpb.ListRangesRequest{}) {
 		d := r.GetDescriptor_()
-		all = append(all, Candidate{
-			Value: fmt.Sprintf("r%d", d.GetRangeId()), Description: "from " + humanize.Key(d.GetStart()),
-		})
+		if id := fmt.Sprintf("r%d", d.GetRangeId()); strings.HasPrefix(id, prefix) {
+			all = append(all, Candidate{Value: id, Description: "from " + humanize.Key(d.GetStart())})
+		}
+		if searched++; searched > maxRangesSearched {
+			// This keeps a shell from extending the word as if the list were complete.
+			return append(all, Candidate{Value: cmp.Or(prefix, "r"), Partial: true})
+		}
 	}
 	return all
 }

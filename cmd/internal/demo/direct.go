@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -71,7 +72,7 @@ func (c *cluster) describe(ctx context.Context, id ids.NodeID) (Replica, error) 
 	r := reply.GetReplicas()[0]
 	return Replica{
 		Range: ids.RangeID(reply.GetRange().GetDescriptor_().GetRangeId()), Role: r.GetRaftState(),
-		Leader: ids.NodeID(reply.GetRange().GetLeaderNode()), Term: r.GetTerm(),
+		Leader: ids.NodeID(ops.LeaderOf(reply.GetRange())), Term: r.GetTerm(),
 		Commit: r.GetCommit(), LastIndex: r.GetLastIndex(), voter: r.GetRole() == "voter",
 	}, nil
 }

@@ -165,7 +165,11 @@ func (s *rangeRecovery) recoverAll(ctx context.Context) error {
 		return err
 	}
 	if len(leaderless)+left == 0 {
-		s.app.Logf("nothing to recover: every range with a replica on n%d has a leader", s.keep)
+		orDormant := ""
+		if s.hasDormant(ctx) {
+			orDormant = ", or is dormant and can elect one"
+		}
+		s.app.Logf("nothing to recover: every range with a replica on n%d has a leader%s", s.keep, orDormant)
 	}
 	return nil
 }

@@ -68,25 +68,75 @@ func (s *rangeRecovery) awaitLeaderless(ctx context.Context) error {
 	if len(s.gone) == 0 {
 		return nil
 	}
-	stale := func(x *adminpb.RangeCopy) bool {
-		d := x.GetRange().GetDescriptor_()
-		return x.GetRange().GetLeaderNode() != 0 && x.GetContest() == nil &&
-			d.ReplicaOn(s.keep) != nil && recovery.LacksQuorumWithout(d, s.gone)
+	lagging := s.someReportLeader
+	if s.hasDormant(ctx) {
+		lagging = s.someAreNotLeaderless
 	}
 	for ; ; time.Sleep(goneRetryInterval) {
-		reply, err := ops.Call(ctx, s.conn, adminpb.CopiesClient.Copies,
-			&adminpb.CopiesRequest{
-				Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix},
-			})
+		wait, err := lagging(ctx)
 		if ctx.Err() != nil {
 			return fmt.Errorf("nothing was changed: ranges without a quorum still report a leader; run the command again: %w", cmp.Or(err, ctx.Err()))
 		}
 		// Other errors, such as an oversized reply, must not block recovery.
-		if !slices.ContainsFunc(reply.GetCopies(), stale) {
+		if !wait {
 			s.keepAlive()
 			return nil
 		}
 	}
+}
+
+// needsGone reports whether a replica's range is on the kept node, and has no quorum without the
+// --gone nodes.
+func (s *rangeRecovery) needsGone(x *adminpb.RangeCopy) bool {
+	d := x.GetRange().GetDescriptor_()
+	return x.GetContest() == nil && d.ReplicaOn(s.keep) != nil &&
+		recovery.LacksQuorumWithout(d, s.gone)
+}
+
+// someReportLeader reports whether any replica of a range that needs the --gone nodes names a
+// leader. The query loads every dormant replica.
+func (s *rangeRecovery) someReportLeader(ctx context.Context) (bool, error) {
+	reply, err := ops.Call(ctx, s.conn, adminpb.CopiesClient.Copies,
+		&adminpb.CopiesRequest{Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix}})
+	return slices.ContainsFunc(reply.GetCopies(), func(x *adminpb.RangeCopy) bool {
+		return x.GetRange().GetLeaderNode() != 0 && s.needsGone(x)
+	}), err
+}
+
+// someAreNotLeaderless reports whether the kept node omits a range that needs the --gone nodes from
+// its leaderless ones. The queries load no replica.
+func (s *rangeRecovery) someAreNotLeaderless(ctx context.Context) (bool, error) {
+	reply, err := ops.Call(ctx, s.conn, adminpb.CopiesClient.Copies,
+		&adminpb.CopiesRequest{Leaderless: true})
+	leaderless := map[uint64]bool{}
+	for _, x := range reply.GetCopies() {
+		if x.GetNodeId() == s.keep {
+			leaderless[rangeOf(x)] = true
+		}
+	}
+	omitted := func(r *adminpb.SurveyedReplica) bool {
+		return s.needsGone(r.GetCopy()) && !leaderless[rangeOf(r.GetCopy())]
+	}
+	for request := (&adminpb.SurveyRequest{NodeId: s.keep}); err == nil; {
+		var page *adminpb.SurveyReply
+		page, err = ops.Call(ctx, s.conn, adminpb.RecoveryClient.Survey, request)
+		if slices.ContainsFunc(page.GetReplicas(), omitted) {
+			return true, nil
+		}
+		if request.Start = page.GetNext(); len(request.Start) == 0 {
+			break
+		}
+	}
+	return false, err
+}
+
+// hasDormant reports whether the kept node is known to have dormant replicas.
+func (s *rangeRecovery) hasDormant(ctx context.Context) bool {
+	own, _ := ops.Call(ctx, s.conn, adminpb.AdminClient.Status,
+		&adminpb.StatusRequest{OfNode: s.keep, LocalOnly: true})
+	return slices.ContainsFunc(own.GetNodes(), func(n *adminpb.NodeStatus) bool {
+		return n.GetDormancy().GetDormant() > 0
+	})
 }
 
 // decommission removes the --gone nodes from the cluster, so that flotilla status no longer advises

@@ -67,6 +67,8 @@ type fakeAdmin struct {
 	explain    func(*adminpb.ExplainRequest) (*adminpb.ExplainReply, error)
 	own        func(node uint64) *adminpb.StatusReply // the local status of another node
 	replicas   fakeCopies
+	recovery   fakeRecovery
+	dormant    uint64 // ranges
 }
 
 // fakeCopies is a scriptable Copies service.
@@ -101,6 +103,22 @@ func (f *fakeCopies) Settle(
 	return f.settle(r)
 }
 
+// fakeRecovery is a scriptable Recovery service.
+type fakeRecovery struct {
+	adminpb.UnimplementedRecoveryServer
+	survey *adminpb.SurveyReply // nil for a release without the service
+}
+
+// Survey implements the service.
+func (f *fakeRecovery) Survey(
+	ctx context.Context, r *adminpb.SurveyRequest,
+) (*adminpb.SurveyReply, error) {
+	if f.survey == nil {
+		return f.UnimplementedRecoveryServer.Survey(ctx, r)
+	}
+	return f.survey, nil
+}
+
 // newFake starts a fake cluster and returns a shell that is connected to it.
 func newFake(t *testing.T) (*fakeAdmin, *shell) {
 	t.Helper()
@@ -112,6 +130,7 @@ func newFake(t *testing.T) (*fakeAdmin, *shell) {
 	g := grpc.NewServer()
 	adminpb.RegisterAdminServer(g, f)
 	adminpb.RegisterCopiesServer(g, &f.replicas)
+	adminpb.RegisterRecoveryServer(g, &f.recovery)
 	var running sync.WaitGroup
 	running.Go(func() { _ = g.Serve(l) })
 	t.Cleanup(func() { g.Stop(); running.Wait() })
@@ -165,7 +184,7 @@ func (f *fakeAdmin) Status(
 	}
 	reply := &adminpb.StatusReply{ClusterId: 7, AnsweredBy: 1, Ranges: 12, Tolerates: 1,
 		ReplicationFactor: 3, Ready: true, PausedBy: f.paused,
-		Collecting: f.collecting, MayLeave: f.mayLeave}
+		Collecting: f.collecting, MayLeave: f.mayLeave, Dormant: f.dormant}
 	for _, n := range f.nodes {
 		reply.Nodes = append(reply.Nodes, n.GetStatus())
 	}
