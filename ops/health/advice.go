@@ -35,6 +35,8 @@ func (s *Report) ServiceSummary() string {
 		return unknown + "no node knows the location of every replica"
 	case s.availability.uncertain > 0:
 		return unknown + strings.Join(doubts, ", ")
+	case s.Dormant > 0:
+		return "every known range has a leader, or is dormant and can elect one: " + works
 	}
 	return "every known range has a leader: " + works
 }

@@ -31,3 +31,11 @@ func TestAdviceForANodeThatOnlySendsNamesTheNetwork(t *testing.T) {
 		}
 	}
 }
+
+func TestTheServiceSummaryGivesDormantRangesNoLeader(t *testing.T) {
+	t.Parallel()
+	s := &Report{Health: Degraded, Ranges: 12, Dormant: 9, Nodes: []Node{{ID: 1, Live: true}}}
+	if got := s.ServiceSummary(); !strings.Contains(got, "or is dormant") {
+		t.Errorf("summary: %s", got)
+	}
+}
