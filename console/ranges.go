@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/rangesearch"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/observe"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -30,19 +31,21 @@ const (
 // rangeRow is the JSON form of a range. It is the system range, an etcd keyspace, or a span of
 // native keys in which an empty bound is unbounded.
 type rangeRow struct {
-	ID         uint64       `json:"id"`
-	System     bool         `json:"system,omitempty"`
-	Keyspace   string       `json:"keyspace,omitempty"`
-	StartHex   string       `json:"start_hex"`
-	EndHex     string       `json:"end_hex"`
-	Generation uint64       `json:"generation"`
-	Leader     uint64       `json:"leader"` // 0 if unknown
-	Replicas   []replicaRow `json:"replicas"`
-	NoQuorum   bool         `json:"no_quorum,omitempty"`
-	SizeBytes  int64        `json:"size_bytes"`
-	Keys       int64        `json:"keys"`
-	Reads      float64      `json:"reads_per_second"`
-	Writes     float64      `json:"writes_per_second"`
+	ID          uint64       `json:"id"`
+	System      bool         `json:"system,omitempty"`
+	Keyspace    string       `json:"keyspace,omitempty"`
+	StartHex    string       `json:"start_hex"`
+	EndHex      string       `json:"end_hex"`
+	Generation  uint64       `json:"generation"`
+	Leader      uint64       `json:"leader"` // 0 if unknown, or if the range is dormant
+	Dormant     bool         `json:"dormant,omitempty"`
+	Unavailable bool         `json:"unavailable,omitempty"` // it is dormant, and cannot elect a leader
+	Replicas    []replicaRow `json:"replicas"`
+	NoQuorum    bool         `json:"no_quorum,omitempty"`
+	SizeBytes   int64        `json:"size_bytes"`
+	Keys        int64        `json:"keys"`
+	Reads       float64      `json:"reads_per_second"`
+	Writes      float64      `json:"writes_per_second"`
 }
 
 type replicaRow struct {
@@ -85,7 +88,8 @@ func newRangeRow(info *adminpb.RangeInfo, down []uint64) rangeRow {
 	d, stats := info.GetDescriptor_(), info.GetStats()
 	row := rangeRow{
 		ID: d.GetRangeId(), System: d.GetRangeId() == ids.SystemRange,
-		Generation: d.GetGeneration(), Leader: info.GetLeaderNode(), Replicas: []replicaRow{},
+		Generation: d.GetGeneration(), Leader: ops.LeaderOf(info), Replicas: []replicaRow{},
+		Dormant:   info.GetDormant(),
 		NoQuorum:  len(down) > 0 && recovery.LacksQuorumWithout(d, down),
 		SizeBytes: stats.GetKeyBytes() + stats.GetValueBytes(), Keys: stats.GetKeys(),
 		Reads: info.GetReadsPerSecond(), Writes: info.GetWritesPerSecond(),
@@ -96,6 +100,7 @@ func newRangeRow(info *adminpb.RangeInfo, down []uint64) rangeRow {
 		row.StartHex = hex.EncodeToString(d.GetStart()[1:])
 		row.EndHex = hex.EncodeToString(d.GetEnd()[1:])
 	}
+	row.Unavailable = row.Dormant && (row.NoQuorum || info.GetLeaderNode() == 0)
 	if row.NoQuorum || slices.Contains(down, row.Leader) {
 		row.Leader = 0
 	}

@@ -63,3 +63,36 @@ func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
 		}
 	}
 }
+
+func TestDormantRangesHaveNoLeader(t *testing.T) {
+	list := &adminpb.ListRangesReply{}
+	for i, r := range []*adminpb.RangeInfo{{LeaderNode: 1}, {LeaderNode: 1, Dormant: true}, {Dormant: true}} {
+		r.Descriptor_ = &metapb.RangeDescriptor{
+			RangeId: uint64(i + 2), Replicas: []*metapb.Replica{{NodeId: 1}},
+			Start: []byte{kv.UserPrefix, byte(i)}, End: []byte{kv.UserPrefix, byte(i + 1)},
+		}
+		list.Ranges = append(list.Ranges, r)
+	}
+	s := New(Config{})
+	s.ranges.fetch = func(_ context.Context, query *adminpb.RangeSearch) (*foundRanges, error) {
+		search := rangesearch.New(query)
+		search.Merge(list)
+		return &foundRanges{reply: search.Reply()}, nil
+	}
+	for query, want := range map[string]string{ // ID, leader, dormant, unavailable
+		"":           "[2 1 false false][3 0 true false][4 0 true true]",
+		"problems=1": "[4 0 true true]",
+	} {
+		reply, err := s.listRanges(httptest.NewRequest("GET", "/api/ranges?"+query, nil))
+		if err != nil {
+			t.Fatal(err)
+		}
+		page, got := reply.(*rangePage), ""
+		for _, r := range page.Ranges {
+			got += fmt.Sprint([]any{r.ID, r.Leader, r.Dormant, r.Unavailable})
+		}
+		if got != want || *page.Nodes[1] != (nodeCounts{Replicas: 3, Leaders: 1}) {
+			t.Errorf("%q: got %s and %+v, want %s", query, got, page.Nodes[1], want)
+		}
+	}
+}

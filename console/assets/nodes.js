@@ -11,7 +11,7 @@ import * as ui from './ui.js';
 
 export const latency = (seconds) => fmt.duration(seconds || null); // 0 means that nothing was measured
 const optional = { optional: true };
-const troubles = { cpu_starved: 'starved of CPU', cpu_throttled: 'throttled', slow_disk: 'slow disk', slow_link: 'slow link', cpu: 'saturated', disk_low: 'low on disk' };
+const troubles = { cpu_starved: 'starved of CPU', cpu_throttled: 'throttled', slow_disk: 'slow disk', slow_link: 'slow link', cpu: 'saturated', disk_low: 'low on disk', replica_limit: 'over its replica limit' };
 
 // stateOf returns a node's tone, and its state in words.
 function stateOf(n, status) {
@@ -20,8 +20,19 @@ function stateOf(n, status) {
   if (!n.standing) return [null, 'responding'];
   if (n.standing !== 'active') return ['warn', n.standing];
   const trouble = status.findings.find((f) => f.severity !== 'note' && f.nodes?.includes(n.id));
-  return trouble ? [toneOf(trouble), troubles[trouble.kind] ?? trouble.severity] : ['ok', 'live'];
+  if (trouble) return [toneOf(trouble), troubles[trouble.kind] ?? trouble.severity];
+  return n.unconfirmed ? ['warn', 'catching up'] : ['ok', 'live'];
 }
+
+// dormancyOf returns nothing for a node that is down, or whose release keeps all replicas in memory.
+const dormancyOf = (n) => (n.live ? n.dormancy : undefined);
+const loadedText = (z) => fmt.count(z.loaded) + (z.limit === undefined ? '' : ` of ${fmt.count(z.limit)}`);
+
+const dormancyColumns = [
+  numberColumn('Loaded', (n) => dormancyOf(n)?.loaded, (count, n) => (dormancyOf(n) ? loadedText(n.dormancy) : fmt.count(count)), optional),
+  numberColumn('Dormant', (n) => dormancyOf(n)?.dormant, fmt.count, optional),
+  numberColumn('Loads', (n) => dormancyOf(n)?.loads_per_second, fmt.rate, optional),
+];
 
 // nodeCard joins the status with each node's own rates. Either may be missing.
 export function nodeCard(view, status, top, options) {
@@ -55,6 +66,7 @@ export function nodeCard(view, status, top, options) {
       numberColumn('CPU wait', (n) => n.rates?.scheduling_delay_seconds, latency, optional),
       numberColumn('Leaders', (n) => n.leaders, fmt.count, optional),
       numberColumn('Replicas', (n) => n.replicas, fmt.count, optional),
+      ...(status?.nodes.some((n) => dormancyOf(n)?.dormant) ? dormancyColumns : []),
       numberColumn('Disk free', (n) => (n.disk_bytes ? n.disk_free_bytes : null), fmt.bytes, optional),
       numberColumn('Uptime', (n) => (n.live && Math.floor(n.uptime_seconds)) || null, fmt.duration, optional),
       textColumn('Version', (n) => n.version, { optional: true, cell: (n) => h('span.muted', n.version) }),
@@ -77,7 +89,7 @@ function listNodes(view) {
 function summaryOf(id, status) {
   const n = status.nodes.find((other) => other.id === id);
   if (!n) return null;
-  const known = status.ranges || n.live;
+  const [known, z] = [status.ranges || n.live, dormancyOf(n)];
   return [
     ui.card({}, h('.node-summary', ui.properties([
       ['State', ui.dot(...stateOf(n, status))],
@@ -86,6 +98,9 @@ function summaryOf(id, status) {
       n.live && n.uptime_seconds >= 1 && ['Uptime', fmt.duration(Math.floor(n.uptime_seconds))],
       known && ['Ranges', h('a', { href: `/ranges?node=${id}` },
         `${fmt.plural(n.replicas, 'replica')}, ${fmt.plural(n.leaders, 'leader')}`)],
+      z && ['Loaded', loadedText(z)],
+      z?.dormant > 0 && ['Dormant', fmt.count(z.dormant)],
+      z?.dormant > 0 && ['Loads', fmt.rate(z.loads_per_second)],
     ]))),
     findingList(status.findings.filter((f) => f.nodes?.includes(id)), false),
   ];

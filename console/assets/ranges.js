@@ -34,7 +34,9 @@ const replicas = (r) => h('span.replicas',
     class: p.down ? 'bad' : p.node === r.leader ? 'info' : null,
     title: p.down ? 'down' : p.node === r.leader ? 'leader' : p.role,
   }, fmt.node(p.node), p.node === r.leader && ' ★', p.role !== 'voter' && ` ${p.role}`)),
-  r.no_quorum ? ui.badge('no quorum', 'bad') : !r.leader && ui.badge('no leader', 'warn'));
+  r.dormant && h('span.badge', { title: 'Idle and not in memory. It elects a leader when a request needs one.' }, 'dormant'),
+  r.no_quorum || r.unavailable ? ui.badge(r.no_quorum ? 'no quorum' : 'unavailable', 'bad')
+    : !r.leader && !r.dormant && ui.badge('no leader', 'warn'));
 
 function heatCard(view) {
   const [heat, coverage] = [h('div'), h('.row')];
