@@ -28,11 +28,26 @@ function stateOf(n, status) {
 const dormancyOf = (n) => (n.live ? n.dormancy : undefined);
 const loadedText = (z) => fmt.count(z.loaded) + (z.limit === undefined ? '' : ` of ${fmt.count(z.limit)}`);
 
-const dormancyColumns = [
-  numberColumn('Loaded', (n) => dormancyOf(n)?.loaded, (count, n) => (dormancyOf(n) ? loadedText(n.dormancy) : fmt.count(count)), optional),
-  numberColumn('Dormant', (n) => dormancyOf(n)?.dormant, fmt.count, optional),
-  numberColumn('Loads', (n) => dormancyOf(n)?.loads_per_second, fmt.rate, optional),
-];
+// dormancyCard appears only if some replicas are dormant.
+function dormancyCard(view, status) {
+  const rows = status?.nodes.filter(dormancyOf) ?? [];
+  return rows.some((n) => n.dormancy.dormant) && listCard(view, {
+    name: 'loaded',
+    title: 'Replicas in memory',
+    rows,
+    pageSize: 10,
+    key: (n) => n.id,
+    href: (n) => `/nodes/${n.id}`,
+    search: 'Search nodes',
+    text: (n) => [fmt.node(n.id)],
+    columns: [
+      textColumn('Node', (n) => fmt.node(n.id), { grow: true }),
+      numberColumn('Loaded', (n) => n.dormancy.loaded, (_, n) => loadedText(n.dormancy)),
+      numberColumn('Dormant', (n) => n.dormancy.dormant, fmt.count),
+      numberColumn('Loads', (n) => n.dormancy.loads_per_second, fmt.rate),
+    ],
+  });
+}
 
 // nodeCard joins the status with each node's own rates. Either may be missing.
 export function nodeCard(view, status, top, options) {
@@ -66,7 +81,6 @@ export function nodeCard(view, status, top, options) {
       numberColumn('CPU wait', (n) => n.rates?.scheduling_delay_seconds, latency, optional),
       numberColumn('Leaders', (n) => n.leaders, fmt.count, optional),
       numberColumn('Replicas', (n) => n.replicas, fmt.count, optional),
-      ...(status?.nodes.some((n) => dormancyOf(n)?.dormant) ? dormancyColumns : []),
       numberColumn('Disk free', (n) => (n.disk_bytes ? n.disk_free_bytes : null), fmt.bytes, optional),
       numberColumn('Uptime', (n) => (n.live && Math.floor(n.uptime_seconds)) || null, fmt.duration, optional),
       textColumn('Version', (n) => n.version, { optional: true, cell: (n) => h('span.muted', n.version) }),
@@ -76,11 +90,12 @@ export function nodeCard(view, status, top, options) {
 }
 
 function listNodes(view) {
-  const table = h('div', ui.card({}, ui.loading()));
+  const table = h('.stack', ui.card({}, ui.loading()));
   view.root.append(ui.header('Nodes'), table);
   let status;
   let top;
-  const draw = () => render(table, nodeCard(view, status, top, { title: 'All nodes', pageSize: 50 }));
+  const draw = () => render(table,
+    [nodeCard(view, status, top, { title: 'All nodes', pageSize: 50 }), dormancyCard(view, status)]);
   view.poll('/api/status', (s) => { status = s; draw(); },
     { onError: (error) => status || top || render(table, ui.card({}, ui.errorState(error))) });
   view.poll('/api/top', (t) => { top = t; draw(); });

@@ -21,10 +21,11 @@ func TestDormantRanges(t *testing.T) {
 		nodes: s.nodes.map((n) => ({...n, unconfirmed: n.id === 2 ? 5 : undefined}))})}`)
 	b.visit("/")
 	b.waitText(".verdict", "dormant")
+	b.press("gn")
 	b.waitText("th", "Dormant")
 	b.waitText("td", " of 2")
 	b.waitText("td", "catching up")
-	b.screenshot("overview-dormant")
+	b.screenshot("nodes-dormant")
 	b.click(".row-link", "n1")
 	b.waitText(".node-summary", "Loads")
 }
