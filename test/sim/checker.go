@@ -87,6 +87,7 @@ func (c *checker) sent(n *node, msgs []multiraft.Message) {
 			if was, ok := c.leaders[k]; !ok {
 				c.leaders[k] = m.GetFrom()
 				c.sim.count("elections")
+				c.sim.dormancy.elected(k.r, ids.Term(k.term))
 				c.sim.loop.tracef("%s leads r%d in term %d", n.id, k.r, k.term)
 			} else if was != m.GetFrom() {
 				c.sim.fail("two leaders of r%d in term %d: replicas %d and %d",
@@ -125,6 +126,7 @@ func (c *checker) node(n *node) {
 	for _, r := range replicas {
 		c.replica(n, r)
 		c.checkSplit(n, r)
+		c.sim.dormancy.checkMark(n, r)
 	}
 	sort.Slice(replicas, func(i, j int) bool {
 		return bytes.Compare(replicas[i].Descriptor.Start, replicas[j].Descriptor.Start) < 0

@@ -5,6 +5,7 @@ import (
 	"sort"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/placement/meta"
@@ -21,7 +22,9 @@ const idBlock = 16
 type control struct {
 	n          *node
 	reports    map[ids.RangeID]*metapb.RangeFact
+	marks      map[ids.RangeID]dormant.Mark // unsent changes; "" if the replica lost its mark
 	full       bool
+	withMarks  bool       // a full report must list the dormant replicas too
 	target     ids.NodeID // presumed placement driver
 	lastDriver ids.NodeID // last known placement driver
 	lastSent   time.Duration
@@ -33,7 +36,8 @@ type control struct {
 
 func (c *control) started() {
 	c.reports = map[ids.RangeID]*metapb.RangeFact{}
-	c.full = true
+	c.marks = map[ids.RangeID]dormant.Mark{}
+	c.full, c.withMarks = true, true
 	c.lastSent = -time.Minute
 }
 
@@ -134,7 +138,8 @@ func (c *control) driverNode() *node {
 func (c *control) report() {
 	n := c.n
 	c.refillIDs()
-	if c.waiting || len(c.reports) == 0 && !c.full && n.sim.loop.now-c.lastSent < time.Second {
+	news := len(c.reports)+len(c.marks) > 0 || c.full
+	if c.waiting || !news && n.sim.loop.now-c.lastSent < time.Second {
 		return
 	}
 	r := &metapb.NodeReport{
@@ -154,13 +159,15 @@ func (c *control) report() {
 	replicas, leaders := n.table.Counts()
 	r.Replicas, r.Leaders = uint32(replicas), uint32(leaders)
 	c.reports, c.lastSent, c.waiting = map[ids.RangeID]*metapb.RangeFact{}, n.sim.loop.now, true
-	answered := false
+	answered, marks := false, c.takeMarks(r)
 	target := c.driverNode()
 	n.sim.net.call(n, target, func(reply func(func())) {
 		if out := target.takeReport(r); out != nil {
 			reply(func() {
 				if !answered {
-					answered = true
+					if answered = true; out.RedirectNode != 0 {
+						c.putBackMarks(marks)
+					}
 					c.replied(target.id, out)
 				}
 			})
@@ -170,6 +177,7 @@ func (c *control) report() {
 		if !answered {
 			answered, c.waiting, c.full = true, false, true
 			c.target = 0
+			c.putBackMarks(marks)
 		}
 	})
 }
@@ -213,7 +221,7 @@ func (c *control) replied(from ids.NodeID, r *metapb.NodeReportReply) {
 		c.target, c.full = ids.NodeID(r.RedirectNode), true
 		return
 	}
-	c.lastDriver, c.full = from, r.WantFull
+	c.lastDriver, c.full, c.withMarks = from, r.WantFull, r.WantMarks
 	if r.BackupCheckpoint != nil {
 		c.n.table.ProtectBackups(hlc.Timestamp(r.GetBackupCheckpoint()))
 	}
@@ -223,6 +231,7 @@ func (c *control) replied(from ids.NodeID, r *metapb.NodeReportReply) {
 	if c.n.membership == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED {
 		return
 	}
+	c.wake(r.Wake)
 	for _, o := range r.Orders {
 		c.n.sim.runCommand(c.n, o)
 	}

@@ -173,6 +173,11 @@ func (n *node) closeTable() {
 	}
 	n.table.WaitRowCache()
 	n.table.Close()
+	if counts := n.table.Counters(); n.sim.dormancy.on {
+		n.sim.counters["loads"] += int(counts.Loads)
+		n.sim.counters["unloads"] += int(counts.Unloads)
+		n.sim.counters["dormant_reads"] += int(counts.DormantReads)
+	}
 	n.sim.counters["load_splits"] += int(n.table.LoadSplits())
 	n.sim.counters["reads_of_hot_rows"] += int(n.table.RowCache().Hits)
 }

@@ -91,7 +91,7 @@ func (f *feed) fill(n *node) {
 			return
 		}
 		list := f.session.Fill()
-		if len(list) > 0 {
+		if n.sim.countDormantWatches(list); len(list) > 0 {
 			f.send(kv.AppendResponses(nil, n.clock.Peek(), list))
 		}
 		if f.session.More() {

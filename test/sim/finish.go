@@ -74,21 +74,27 @@ func (s *Sim) storedVersions() (sum int64) {
 	return sum
 }
 
+// scanAll reads all user keys.
+func (s *Sim) scanAll() (rows []kv.KeyValue, ok bool) {
+	var final *kv.Response
+	s.clients[0].scan([]byte{kv.UserPrefix}, userEnd(), s.loop.now+30*time.Second,
+		func(r []kv.KeyValue, last *kv.Response) { rows, final = r, last })
+	if !s.until(s.loop.now+40*time.Second, func() bool { return final != nil }) {
+		return nil, s.failed("the final scan did not complete")
+	}
+	if final.Code != kv.CodeOK {
+		return nil, s.failed("the final scan failed with %s: %s", final.Code, final.Message)
+	}
+	return rows, true
+}
+
 // finish reads everything back and compares it with what was acknowledged.
 func (s *Sim) finish() {
 	if !s.sessions.finish() || !s.watches.finish() || !s.creators.finish() {
 		return
 	}
-	var rows []kv.KeyValue
-	var final *kv.Response
-	s.clients[0].scan([]byte{kv.UserPrefix}, userEnd(), s.loop.now+30*time.Second,
-		func(r []kv.KeyValue, last *kv.Response) { rows, final = r, last })
-	if !s.until(s.loop.now+40*time.Second, func() bool { return final != nil }) {
-		s.fail("the final scan did not complete")
-		return
-	}
-	if final.Code != kv.CodeOK {
-		s.fail("the final scan failed with %s: %s", final.Code, final.Message)
+	rows, ok := s.scanAll()
+	if !ok {
 		return
 	}
 	// Wait for the followers, which may not have learned of the last commit yet. Placement may
@@ -110,7 +116,7 @@ func (s *Sim) finish() {
 		return
 	}
 	s.checker.states()
-	if !s.quiesce() {
+	if !s.dormancy.rest() || !s.quiesce() || !s.dormancy.checkScanLoadsNothing() {
 		return
 	}
 	s.checker.recountAll()

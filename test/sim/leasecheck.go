@@ -61,6 +61,7 @@ func (c *checker) after(n *node) {
 		c.lease.checkNode(n)
 	}
 	c.lease.clock(n)
+	c.sim.dormancy.afterEvent(n)
 	if n.polled {
 		n.polled = false
 		c.tiles.checkNode(n)

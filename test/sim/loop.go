@@ -107,6 +107,9 @@ const (
 	concernTornWrite
 	concernQueue
 	concernSpans
+	concernDormancyOptions
+	concernDormancy
+	concernCold
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -19,7 +19,7 @@ func (s *Sim) mergeOne() {
 }
 
 func (s *Sim) mergePair(left, right *metapb.RangeDescriptor) {
-	n := s.leads(left.Start)
+	n := s.lastLeader(left.Start)
 	if n == nil || n.paused {
 		return
 	}
@@ -47,7 +47,7 @@ func (s *Sim) leads(key []byte) *node {
 
 // transferTo transfers a range's leadership to n.
 func (s *Sim) transferTo(n *node, d *metapb.RangeDescriptor) {
-	leader := s.leads(d.Start)
+	leader := s.lastLeader(d.Start)
 	if leader == nil {
 		return
 	}

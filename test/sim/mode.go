@@ -130,7 +130,8 @@ func (x *modeChanger) check(later []kv.Request) {
 	x.walk(later[0], func(_ []byte, resp *kv.Response) {
 		for row, rest, err := rows.Cut(resp.Value); err == nil; row, rest, err = rows.Cut(rest) {
 			// Keys expire in every mode.
-			expires := bytes.HasPrefix(row.Key, userKey(expiringPrefix))
+			expires := bytes.HasPrefix(row.Key, userKey(expiringPrefix)) ||
+				bytes.HasPrefix(row.Key, userKey(coldPrefix))
 			if row.Deleted && (expires || x.sim.queue.expires(row.Key)) {
 				x.sim.count("keys_expired_while_stopped")
 				continue

@@ -224,11 +224,12 @@ func (s *Sim) stepClock() {
 	s.loop.tracef("clock of %s is off by %s", n.id, n.physical.set)
 }
 
-// leaderReports returns the live leaders of all ranges, each with that range's report.
+// leaderReports returns the live leaders of all ranges, each with that range's report. The last
+// leader stands in for that of a dormant range.
 func (s *Sim) leaderReports() (nodes []*node, reports []*metapb.RangeFact) {
 	for _, n := range s.machines {
 		if n.alive && !n.paused && n.table != nil {
-			for _, f := range n.table.Reports() {
+			for _, f := range append(n.table.Reports(), n.dormantFacts()...) {
 				nodes, reports = append(nodes, n), append(reports, f)
 			}
 		}

@@ -150,9 +150,16 @@ func (t *nodeTransport) Send(to ids.NodeID, msgs []multiraft.Message) bool {
 		return false
 	}
 	s.checker.sent(t.n, msgs)
-	if msgs = s.net.filter(t.n.id, to, msgs); len(msgs) == 0 {
-		return true
+	msgs = s.dormancy.disturbNotices(t, peer, s.net.filter(t.n.id, to, msgs))
+	if len(msgs) > 0 {
+		t.sendFrame(peer, msgs, 0)
 	}
+	return true
+}
+
+// sendFrame stamps and encodes a frame now, and puts it on the link after a delay.
+func (t *nodeTransport) sendFrame(peer *node, msgs []multiraft.Message, delay time.Duration) {
+	s, to := t.n.sim, peer.id
 	frame := multiraft.Frame{From: t.n.id, Stamp: t.n.clock.Peek(), Messages: msgs}
 	if durable := t.n.store.Identity().Record().Bound; frame.Stamp > durable {
 		s.fail("%s stamped a frame with %d, above its durable bound %d", t.n, frame.Stamp, durable)
@@ -161,7 +168,7 @@ func (t *nodeTransport) Send(to ids.NodeID, msgs []multiraft.Message) bool {
 	incarnation, streams, sender := peer.incarnation, s.rollback.streams, t.n.process()
 	streams.wants(t.n, peer)
 	for _, data := range rpc.EncodeFrames(&frame) {
-		s.net.carry(t.n, peer, func() {
+		arrive := func() {
 			if !s.net.profile.reorder && peer.incarnation != incarnation || peer.host == nil {
 				return // the stream closed when its process exited
 			}
@@ -177,9 +184,13 @@ func (t *nodeTransport) Send(to ids.NodeID, msgs []multiraft.Message) bool {
 			if f.Stamp > peer.clock.Peek() { // the stamp was rejected
 				peer.stampRejected()
 			}
-		}, func() { host.Unreachable(to) })
+		}
+		if delay == 0 {
+			s.net.carry(t.n, peer, arrive, func() { host.Unreachable(to) })
+		} else {
+			s.loop.after(delay, func() { s.net.carry(t.n, peer, arrive, nil) })
+		}
 	}
-	return true
 }
 
 // filter removes the messages that a scenario blocks.

@@ -28,6 +28,8 @@ const (
 	txnMaintainInterval = 250 * time.Millisecond
 )
 
+const gcWindow = 5 * time.Second
+
 // node is one simulated machine. Its disk and clocks outlive its processes.
 type node struct {
 	sim      *Sim
@@ -67,7 +69,7 @@ type node struct {
 	syncing      []bool // whether a sync completion is scheduled, for each Raft worker
 	reads        []func()
 
-	blindPuts, recounts uint64 // the table's counters at the last check
+	blindPuts, recounts, loads uint64 // the table's counters at the last check
 
 	support     *supporter
 	polled      bool                      // a Raft worker has run, so replicas may have changed
@@ -228,7 +230,7 @@ func (n *node) serve() error {
 	n.support = n.newSupporter()
 	table, err := ranges.New(ranges.Config{
 		Node: n.id, Store: n.store, Clock: n.clock, Physical: n.physical,
-		RangeSize: n.sim.options.RangeSize, GCWindow: 5 * time.Second, Logger: logger,
+		RangeSize: n.sim.options.RangeSize, GCWindow: gcWindow, Logger: logger,
 		LoadSplitOps: n.sim.options.Placement.LoadSplitOps, LoadSplitCPU: -1,
 		Execute:     n.execute,
 		NextRangeID: n.control.nextRangeID,
@@ -239,6 +241,7 @@ func (n *node) serve() error {
 		Witness:    &witness{n}, Pause: n.pauseRead, RowCacheBytes: n.sim.options.RowCache,
 		Interpreter: keyspace.Interpreter{}, Pieces: n.sim.options.Pieces,
 		BlindAfter: n.sim.options.BlindAfter,
+		MaxLoaded:  n.maxLoaded, OnMark: n.markChanged, CompareMarks: n.compareMarks,
 	})
 	if err != nil {
 		return fmt.Errorf("create table: %w", err)
@@ -253,12 +256,13 @@ func (n *node) serve() error {
 		},
 		TruncateEntries: 16, MaxLogBytes: n.sim.options.MaxLogBytes,
 		OnProgress: table.OnProgress, RetainFor: n.sim.options.Placement.DeadAfter,
+		LoadDormant:   table.LoadDormant,
 		CrowdedGroups: int(n.id % 2), // every other node is crowded by a single group
 	})
 	if err != nil {
 		return fmt.Errorf("create host: %w", err)
 	}
-	n.table, n.blindPuts, n.recounts = table, 0, 0
+	n.table, n.blindPuts, n.recounts, n.loads = table, 0, 0, 0
 	n.polling = make([]bool, n.host.Workers())
 	n.syncing = make([]bool, n.host.Workers())
 	if err := table.Start(n.host); err != nil {
@@ -285,6 +289,9 @@ func (n *node) loops() {
 		}
 	})
 	n.every(maintainInterval, n.table.Maintain)
+	if n.sim.hasLimits() {
+		n.every(dormancyInterval, n.table.MaintainDormancy)
+	}
 	n.every(maintainInterval, n.trimJournal)
 	n.every(txnMaintainInterval, n.table.CheckTransactions)
 	n.support.start()

@@ -34,6 +34,7 @@ type Options struct {
 	ClockPolls bool
 	RowCache   int64            // row cache size in bytes; 0 disables it
 	Placement  PlacementOptions // placement settings and administrator activity
+	Dormancy   Dormancy         // limits on loaded replicas
 	Rollbacks  bool             // one disk is rolled back
 	Txns       Transacting
 	Sessions   int       // number of clients with sessions
@@ -53,6 +54,15 @@ type Options struct {
 
 // Derive computes a run's options from its seed.
 func Derive(seed uint64) Options {
+	o := deriveFeatures(seed)
+	if chance(stream(seed, concernDormancyOptions+1<<8), 0.5) {
+		o = withDormancy(o)
+	}
+	return o
+}
+
+// deriveFeatures draws all options except for the limits on loaded replicas.
+func deriveFeatures(seed uint64) Options {
 	o, r := baseOptions(seed), stream(seed, concernFeatures)
 	o.TornWrites = r.Float64()
 	o.Expiry, o.Modes = chance(r, 0.4), chance(r, 0.25)

@@ -91,8 +91,8 @@ func (s *Sim) voters() map[ids.RangeID][]*node {
 	return voters
 }
 
-// withoutLease returns the sorted IDs of the ranges that have a quorum but no leaseholder. The node
-// gone, if set, is treated as down.
+// withoutLease returns the sorted IDs of the ranges that have a quorum, but neither a leaseholder
+// nor equal marks on all voters. The node gone, if set, is treated as down.
 func (s *Sim) withoutLease(gone *node) (missing []ids.RangeID) {
 	for id, voters := range s.voters() {
 		live, held := 0, false
@@ -105,7 +105,7 @@ func (s *Sim) withoutLease(gone *node) (missing []ids.RangeID) {
 				held = true
 			}
 		}
-		if live > len(voters)/2 && !held {
+		if live > len(voters)/2 && !held && !isDormant(id, voters) {
 			missing = append(missing, id)
 		}
 	}

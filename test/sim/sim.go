@@ -72,6 +72,7 @@ type Sim struct {
 	watches     *watchChecker
 	admins      *admins
 	rollback    *rollback
+	dormancy    *dormancy
 	nemesisRand *rand.Rand
 	clockRand   *rand.Rand
 	clientRand  *rand.Rand
@@ -109,7 +110,7 @@ func newSim(o Options) *Sim {
 	s.injector, s.deadlocks = newFaultInjector(s), &deadlocks{sim: s}
 	s.txnsAllowed = !o.Txns.Late
 	s.admins = newAdmins(s)
-	s.rollback = newRollback(s)
+	s.rollback, s.dormancy = newRollback(s), newDormancy(s)
 	r := stream(o.Seed, concernNetwork)
 	s.net = newNetwork(s, r)
 	s.clientLoss = r.Float64() * 0.03
@@ -184,6 +185,7 @@ func (s *Sim) run() {
 	s.beginModes()
 	s.beginQueue()
 	s.beginSpans()
+	s.dormancy.begin()
 	s.rollback.begin()
 	s.watch()
 	end := s.loop.now + s.options.Duration
@@ -295,6 +297,7 @@ func (s *Sim) watch() {
 		s.txnHistory.collect()
 		s.checkRecords()
 		s.deadlocks.check()
+		s.dormancy.checkDriver()
 		s.watch()
 	})
 }
@@ -386,14 +389,14 @@ func stamp(c *hlc.Hybrid) string {
 	return fmt.Sprint(c.Peek().Wall() - epoch)
 }
 
-// raftState describes the Raft state of a leaderless replica.
+// raftState describes the Raft state of a leaderless or dormant replica.
 func (n *node) raftState(r *store.ReplicaState) (words string) {
 	if n.table == nil {
 		return ""
 	}
 	n.table.Describe(ids.RangeID(r.Descriptor.RangeId),
 		func(i *adminpb.ReplicaInfo, leads *adminpb.RangeInfo, ok bool) {
-			if ok && leads.LeaderNode == 0 {
+			if ok && (leads.LeaderNode == 0 || leads.Dormant) {
 				words = fmt.Sprintf(" %s in term %d, log %d to %d, commit %d, applied %d",
 					i.RaftState, i.Term, i.FirstIndex, i.LastIndex, i.Commit, i.Applied)
 			}

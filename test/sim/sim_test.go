@@ -19,6 +19,7 @@ var (
 	stormFlag  = flag.Bool("sim.storm", false, "run TestSeeds and TestReplay with more faults and calls")
 	rewindFlag = flag.Bool("sim.rewind", false, "roll back one disk in each run")
 	backupFlag = flag.Bool("sim.backups", false, "run a backup in each run without a disk rollback")
+	limitFlag  = flag.Bool("sim.limits", false, "limit the loaded replicas in each run")
 	logsFlag   = flag.Bool("sim.logs", false, "TestReplay shows the nodes' logs, too")
 )
 
@@ -54,6 +55,9 @@ var sometimes = []string{
 	"queue_reads", "queue_reads_repeated", "etcd_scans",
 	"span_scans", "span_scans_in_reverse", "span_pages_read_ahead", "span_deletions_in_batches",
 	"span_deletions_interrupted",
+	"unloads", "loads", "dormant_reads", "dormant_watches", "mark_comparisons_failed",
+	"wakes_by_the_driver", "loads_without_a_leader", "crashes_after_unloads", "crashes_after_loads",
+	"sleep_notices_lost", "sleep_notices_delayed", "sleep_notices_duplicated",
 }
 
 // sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
@@ -71,8 +75,8 @@ var sometimesWithCorrections = []string{
 }
 
 func replayCommand(seed uint64) string {
-	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -v",
-		seed, *stormFlag, *rewindFlag, *backupFlag)
+	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -sim.limits=%v -v",
+		seed, *stormFlag, *rewindFlag, *backupFlag, *limitFlag)
 }
 
 // withStorm adds faults and calls to a run, so that leases change often.
@@ -84,6 +88,9 @@ func withStorm(o Options) Options {
 // options returns a seed's options, adjusted by the flags.
 func options(seed uint64) Options {
 	o := Derive(seed)
+	if *limitFlag {
+		o = withDormancy(deriveFeatures(seed))
+	}
 	if *stormFlag {
 		o = withStorm(o)
 	}
@@ -161,7 +168,7 @@ func TestReplay(t *testing.T) {
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
 	all := withSpans(withBackups(baseOptions(4)))
 	all.Expiry, all.Modes, all.Removals, all.Queues, all.Gateways = true, true, true, true, 3
-	for _, o := range []Options{all, baseOptions(5)} {
+	for _, o := range []Options{all, baseOptions(5), withDormancy(all)} {
 		o.Duration, o.FaultInterval, o.TornWrites = 20*time.Second, 500*time.Millisecond, 1
 		var hashes []uint64
 		for range 2 {

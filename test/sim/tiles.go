@@ -74,7 +74,7 @@ func (c *tiles) checkNode(n *node) {
 	for bytes.Compare(at, []byte{kv.EndPrefix}) < 0 {
 		d, _, here := n.table.Route(at)
 		if here {
-			if count >= len(n.known) || n.known[count] != d {
+			if count >= len(n.known) || !n.sameDescriptor(n.known[count], d) {
 				n.known = append(n.known[:count], d)
 				same = false
 			}
@@ -100,6 +100,13 @@ func (c *tiles) checkNode(n *node) {
 		c.see(n, d)
 	}
 	c.checkCoverage(n)
+}
+
+// sameDescriptor reports whether a replica's descriptor is unchanged. That of a dormant replica is
+// decoded for each lookup.
+func (n *node) sameDescriptor(old, d *metapb.RangeDescriptor) bool {
+	return old == d || old.RangeId == d.RangeId && old.Generation == d.Generation &&
+		n.table.MarkOf(rangeOf(d)) != ""
 }
 
 // see checks an applied descriptor against those seen earlier, and records it.

@@ -282,6 +282,9 @@ func (s *Sim) beginFinalize(r *rand.Rand) {
 
 // clusterVersion returns the version that the run's features need.
 func (s *Sim) clusterVersion() clusterversion.Cluster {
+	if at := s.options.Txns.FinalizeAt; s.hasLimits() && (s.loop.now >= at || at == never) {
+		return clusterversion.Dormancy
+	}
 	if s.options.Modes {
 		return clusterversion.Modes
 	}
