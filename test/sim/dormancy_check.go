@@ -186,11 +186,13 @@ func (z *dormancy) checkLimits() error {
 	return nil
 }
 
-// checkCollected returns an error if a dormant range has garbage, or a cold key with a TTL remains.
+// checkCollected returns an error if a cold key with a TTL remains, or if a dormant range has
+// garbage. A backup, whose agents have ended by now, holds what is due after its checkpoint.
 func (z *dormancy) checkCollected() error {
 	for _, n := range z.sim.machines {
 		for _, m := range n.marks() {
-			if c := m.Decode(); mvcc.StatsFromProto(c.Stats).MayHaveGarbage() {
+			c, hold := m.Decode(), n.table.ProtectedForBackups()
+			if mvcc.StatsFromProto(c.Stats).MayHaveGarbage() && (hold == 0 || c.GCDue <= hold.Wall()) {
 				return fmt.Errorf("%s is dormant on %s with garbage: %+v %v", c.Range, n, c.Header, c.Stats)
 			}
 		}
@@ -199,8 +201,12 @@ func (z *dormancy) checkCollected() error {
 		if err != nil {
 			return err
 		}
-		if i := slices.IndexFunc(all, func(c mvcc.Change) bool { return c.Expiry != 0 }); i >= 0 {
-			return fmt.Errorf("%s still stores %q, which expires at %d", n, all[i].Key, all[i].Expiry)
+		replaced := map[string]bool{}
+		for _, c := range slices.Backward(all) {
+			if c.Expiry != 0 && !replaced[string(c.Key)] {
+				return fmt.Errorf("%s has not deleted %q, which expires at %d", n, c.Key, c.Expiry)
+			}
+			replaced[string(c.Key)] = true
 		}
 	}
 	return nil
