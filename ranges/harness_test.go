@@ -37,6 +37,10 @@ type world struct {
 	snaps   int
 	// disks holds the fullness of each node's disk. If it is nil, the nodes do not report it.
 	disks map[ids.NodeID]fullness.Level
+	// limits holds the nodes' limits on loaded replicas. If it is not nil, the nodes exchange support,
+	// without which no range sleeps.
+	limits map[ids.NodeID]int
+	apart  ids.NodeID // a node that exchanges neither support nor marks
 }
 
 type packet struct {
@@ -53,7 +57,7 @@ type node struct {
 	clock       *hlc.Hybrid
 	host        *multiraft.Host
 	table       *Table
-	support     *nodelease.Table // nil unless the world has disks
+	support     *nodelease.Table // nil unless the world has disks or limits
 	jobs        []func()
 	holdJobs    bool
 	down        bool
@@ -167,6 +171,9 @@ func (n *node) open(create bool) {
 		OnReport:     func(f *metapb.RangeFact) { n.reports = append(n.reports, f) },
 		OnDivergence: func(m *metapb.Contest) { n.divergences = append(n.divergences, m) },
 	}
+	if n.w.limits != nil {
+		n.configureDormancy(&cfg)
+	}
 	if n.w.tune != nil {
 		n.w.tune(&cfg)
 	}
@@ -180,7 +187,7 @@ func (n *node) open(create bool) {
 		}
 		return n.w.lease(n, r, term, ts)
 	}
-	if n.w.disks != nil {
+	if n.w.disks != nil && n.w.limits == nil {
 		n.support = nodelease.New(nodelease.Config{
 			Self: n.id, Incarnation: 1, Clock: n.clock, Physical: n.w,
 		})
@@ -194,6 +201,7 @@ func (n *node) open(create bool) {
 		OnHalted:     n.table.OnHalted,
 		OnDivergence: n.table.OnDivergence,
 		OnCandidate:  n.table.OnCandidate,
+		LoadDormant:  n.table.LoadDormant,
 		Support:      n.support,
 		Nodes:        n.w.ids,
 	})
@@ -338,6 +346,7 @@ func (w *world) tick(n int) {
 	for range n {
 		w.wall += 100
 		w.broadcastDisks()
+		w.exchangeSupport()
 		for _, n := range w.nodes[1:] {
 			if !n.down {
 				n.host.Tick()
