@@ -130,11 +130,26 @@ func (t *Table) DetectSplitBrain() (notify []SplitBrainNotice) {
 	}
 	for _, x := range t.claims.recent(now) {
 		id := ids.RangeID(x.desc.GetRangeId())
-		t.loadWithin(x.desc.GetStart(), x.desc.GetEnd())
+		notify = append(notify, t.compareClaimWithMarks(&x)...)
 		for _, r := range t.replicasWithin(id, x.desc.GetStart(), x.desc.GetEnd()) {
 			if d := t.compareClaim(r, &x, now); d != nil {
 				notify = append(notify, *d)
 			}
+		}
+	}
+	return notify
+}
+
+// compareClaimWithMarks checks the dormant replicas against a claim, and returns the notices to
+// send. A claim outlives the overlap that caused it, so it loads only those that may be rivals.
+func (t *Table) compareClaimWithMarks(x *claim) (notify []SplitBrainNotice) {
+	for _, e := range t.dormancy.marks.Within(x.desc.GetStart(), x.desc.GetEnd(), -1) {
+		switch h := e.Mark.Header(); {
+		case uint64(h.Range) == x.desc.GetRangeId():
+		case uint64(h.Generation) > x.desc.GetGeneration():
+			notify = append(notify, SplitBrainNotice{Node: x.from, Claim: e.Mark.Decode().Descriptor})
+		default:
+			t.loadByID(h.Range, true)
 		}
 	}
 	return notify
@@ -157,6 +172,7 @@ func (t *Table) compareClaim(r *Replica, x *claim, now time.Duration) *SplitBrai
 		delete(x.leads, r.id)
 		return nil
 	default:
+		r.touch() // a leader that sleeps would have to begin again
 		was := x.leads[r.id]
 		if was.term != s.lead.term || was.generation != mine.GetGeneration() {
 			x.leads[r.id] = leaderSince{s.lead.term, mine.GetGeneration(), now}
