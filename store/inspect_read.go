@@ -264,6 +264,14 @@ func (r *InspectedReplica) take(p *preload, sub byte, v []byte) error {
 	err := p.take(sub, v)
 	switch {
 	case err != nil:
+	case sub == keys.RangeDescriptor:
+		if p.replica, err = decodeDescriptor(v); err == nil {
+			r.ReplicaState = *p.replica
+		}
+	case sub == keys.RangeApplied && p.replica != nil:
+		err = r.takeApplied(v)
+	case sub == keys.RangeDivergence:
+		r.Diverged = p.replica != nil
 	case sub == keys.RangeHardState:
 		var hs hardState
 		hs, err = decodeHardState(v)
@@ -272,8 +280,6 @@ func (r *InspectedReplica) take(p *preload, sub byte, v []byte) error {
 		var trunc entryID
 		trunc, err = decodeEntryID(v)
 		r.Truncated = trunc.index
-	case p.replica != nil:
-		r.ReplicaState, r.Diverged = *p.replica, p.divergence != nil
 	}
 	r.Commit = max(r.Commit, r.Applied.GetIndex())
 	return err
