@@ -4,15 +4,16 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/descriptor"
 	"github.com/flotilla-kv/flotilla/store"
@@ -235,22 +236,28 @@ func (t *Table) Drop(id ids.RangeID, settled uint64, ends bool) error {
 	return nil
 }
 
-// Leaderless returns the local ranges that have no known leader, ordered by ID. It includes dormant
-// ranges only if they have too few live voters.
-func (t *Table) Leaderless() (list []ids.RangeID) {
-	for _, r := range t.all() {
-		if s := r.state.Load(); s.initialized() && s.lead.leader == 0 {
-			list = append(list, r.id)
+// Leaderless returns the first local ranges from a key on that have no known leader, in key order.
+// It includes dormant ranges only if they have too few live voters.
+func (t *Table) Leaderless(from []byte, limit int) (list []ids.RangeID) {
+	const pageSize = 1024
+	noLeader := func(s *state) bool { return s.initialized() && s.lead.leader == 0 }
+	for more := true; more && len(list) < limit; more = from != nil {
+		replicas, entries, next := t.pageWithin(from, []byte{kv.EndPrefix}, pageSize, noLeader)
+		byStart := map[string]ids.RangeID{}
+		for _, r := range replicas {
+			byStart[string(r.descriptor().GetStart())] = r.id
 		}
+		for _, e := range entries {
+			if !t.dormancy.marks.MayElect(e) {
+				byStart[e.Mark.Start()] = e.Mark.Header().Range
+			}
+		}
+		for _, start := range slices.Sorted(maps.Keys(byStart)) {
+			list = append(list, byStart[start])
+		}
+		from = next
 	}
-	t.eachMark(func(e *dormant.Entry) bool {
-		if !t.dormancy.marks.MayElect(e) {
-			list = append(list, e.Mark.Header().Range)
-		}
-		return true
-	})
-	slices.Sort(list)
-	return slices.Compact(list)
+	return list[:min(limit, len(list))]
 }
 
 // Late notices. A node can be down throughout a recovery and never learn of the divergence. When it

@@ -147,7 +147,8 @@ func (t *Table) compareClaimWithMarks(x *claim) (notify []SplitBrainNotice) {
 		switch h := e.Mark.Header(); {
 		case uint64(h.Range) == x.desc.GetRangeId():
 		case uint64(h.Generation) > x.desc.GetGeneration():
-			notify = append(notify, SplitBrainNotice{Node: x.from, Claim: e.Mark.Decode().Descriptor})
+			newer := e.Mark.Decode().Descriptor
+			notify = append(notify, SplitBrainNotice{Node: x.from, Claim: newer})
 		default:
 			t.loadByID(h.Range, true)
 		}

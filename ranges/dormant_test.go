@@ -182,8 +182,11 @@ func TestSurveyAndLeaderlessLoadNothing(t *testing.T) {
 		if !available {
 			want = append([]ids.RangeID{1}, user...)
 		}
-		if got := n.table.Leaderless(); !slices.Equal(got, want) || !slices.Equal(listed, user) {
+		if got := n.table.Leaderless(nil, 10); !slices.Equal(got, want) || !slices.Equal(listed, user) {
 			t.Errorf("%s: the leaderless ranges are %v, and the survey lists %v", when, got, listed)
+		}
+		if got := n.table.Leaderless(key("b"), 1); !available && !slices.Equal(got, user[1:2]) {
+			t.Errorf("%s: the first leaderless range from b on is %v", when, got)
 		}
 	}
 	check("with all nodes", true)

@@ -5300,11 +5300,14 @@ type CopiesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Also returns the ranges that overlap its replicas, transitively. 0 selects all diverged
 	// ranges and, with leaderless, all other ranges without a leader.
-	RangeId       uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	LocalOnly     bool   `protobuf:"varint,2,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
-	Start         []byte `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"` // between nodes: all replicas in this span of internal keys
-	End           []byte `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
-	Leaderless    bool   `protobuf:"varint,5,opt,name=leaderless,proto3" json:"leaderless,omitempty"`
+	RangeId    uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	LocalOnly  bool   `protobuf:"varint,2,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
+	Start      []byte `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"` // between nodes: all replicas in this span of internal keys
+	End        []byte `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`
+	Leaderless bool   `protobuf:"varint,5,opt,name=leaderless,proto3" json:"leaderless,omitempty"`
+	// With leaderless: each node returns only its first so many from start on, in key order. 0 means
+	// all. Nodes without dormant replicas may ignore it, and start too.
+	Limit         uint32 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5372,6 +5375,13 @@ func (x *CopiesRequest) GetLeaderless() bool {
 		return x.Leaderless
 	}
 	return false
+}
+
+func (x *CopiesRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
 }
 
 type CopiesReply struct {
@@ -6567,7 +6577,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x03why\x18\b \x01(\tR\x03why\x12\x16\n" +
 	"\x06serves\x18\t \x01(\bR\x06serves\x12,\n" +
 	"\x04mode\x18\n" +
-	" \x01(\v2\x18.flotilla.meta.RangeModeR\x04modeJ\x04\b\x06\x10\a\"\x91\x01\n" +
+	" \x01(\v2\x18.flotilla.meta.RangeModeR\x04modeJ\x04\b\x06\x10\a\"\xa7\x01\n" +
 	"\rCopiesRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
@@ -6576,7 +6586,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x03end\x18\x04 \x01(\fR\x03end\x12\x1e\n" +
 	"\n" +
 	"leaderless\x18\x05 \x01(\bR\n" +
-	"leaderless\"@\n" +
+	"leaderless\x12\x14\n" +
+	"\x05limit\x18\x06 \x01(\rR\x05limit\"@\n" +
 	"\vCopiesReply\x121\n" +
 	"\x06copies\x18\x01 \x03(\v2\x19.flotilla.admin.RangeCopyR\x06copies\"u\n" +
 	"\x0fReadCopyRequest\x12\x19\n" +

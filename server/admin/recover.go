@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -87,7 +88,7 @@ func (a *Service) localReplicas(
 		}
 	case r.GetRangeId() != 0:
 	case r.GetLeaderless():
-		wanted = a.table.Leaderless()
+		wanted = a.table.Leaderless(r.GetStart(), cmp.Or(int(r.GetLimit()), math.MaxInt))
 	default:
 		wanted = nil
 		for _, m := range divergences {

@@ -193,7 +193,7 @@ func (m *million) measureFailures(used *putLoop) {
 		m.results.row("its restart: ready; `health --rollout` passes, s",
 			number(ready.Seconds())+"; "+number(time.Since(began).Seconds()))
 	}
-	other := m.Nodes[slices.IndexFunc(m.Nodes, func(n *testcluster.Node) bool { return n != m.driver })]
+	other := m.Nodes[(slices.Index(m.Nodes, m.driver)+1)%len(m.Nodes)]
 	fail("a node is killed", other, func() { m.b.sleep(10 * time.Second) })
 	m.until("a complete status", m.statusIsComplete)
 	old := m.driver

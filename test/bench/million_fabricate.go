@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"os"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -43,9 +44,8 @@ func newFabrication(keys [][]byte, valueSize int) *fabrication {
 
 // write splits the empty first user range of a stopped node's store.
 func (f *fabrication) write(dir string) (err error) {
-	s, err := engine.Open(engine.Options{
-		Dir: dir, Logger: slog.New(slog.DiscardHandler), Fatal: func(why string) { panic(why) },
-	})
+	errorsOnly := slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})
+	s, err := engine.Open(engine.Options{Dir: dir, Logger: slog.New(errorsOnly)})
 	if err != nil {
 		return err
 	}

@@ -52,6 +52,7 @@ var shortBugs = map[canary.Bug]string{
 	canary.ReadAheadSkips:           "spans",
 	canary.ScanMissesUnapplied:      "etcd transactions that scan",
 	canary.HandshakeIgnoresRollback: "disk rollbacks",
+	canary.MarkSurvivesLoad:         "marks",
 }
 
 func skipIfShort(t *testing.T, bug canary.Bug) {

@@ -27,7 +27,7 @@ const (
 	// the new leader reports the change, and a fault may cut it off from the driver for 12 s.
 	obsoleteTimeout = 20 * time.Second
 	// restTimeout is how long the ranges of an idle cluster may take to finish their work and fall
-	// asleep: a cold key expires, and its tombstone is collected in the second GC window after that.
+	// asleep: a cold key expires, and its tombstone is collected up to two GC windows later.
 	restTimeout = maxColdTTL + 4*gcWindow
 )
 
@@ -78,7 +78,8 @@ func (z *dormancy) checkMark(n *node, r *store.ReplicaState) {
 	voted, _ := binary.Uvarint(n.record(id, keys.RangeHardState))
 	if uint64(c.Index) != r.Applied.Index || uint64(c.Term) != r.Applied.Term ||
 		uint64(c.Term) != voted || uint64(c.Threshold) != r.Applied.GcThreshold ||
-		!proto.Equal(c.Descriptor, r.Descriptor) || c.Stats.Versions != r.Applied.Stats.GetVersions() {
+		!proto.Equal(c.Descriptor, r.Descriptor) ||
+		c.Stats.Versions != r.Applied.Stats.GetVersions() {
 		z.sim.fail("the mark of %s on %s is %+v %s, but the replica is in term %d and has applied %v %s",
 			id, n, c.Header, describe(c.Descriptor), voted, r.Applied, describe(r.Descriptor))
 	}
@@ -119,7 +120,8 @@ func (z *dormancy) checkDriver() {
 		}
 		for _, r := range n.driver.List(&adminpb.ListRangesRequest{}).Ranges {
 			d := r.Descriptor_
-			if !r.Dormant || r.LeaderNode == 0 || d.Generation >= s.checker.tiles.highest[rangeOf(d)] {
+			current := d.Generation >= s.checker.tiles.highest[rangeOf(d)]
+			if !r.Dormant || r.LeaderNode == 0 || current {
 				continue
 			}
 			k := obsoleteRange{n.process(), version{rangeOf(d), d.Generation}}
@@ -153,7 +155,7 @@ func isDormant(id ids.RangeID, voters []*node) bool {
 	return true
 }
 
-// rest waits until an idle cluster has no work left in its dormant ranges, and is within its limits.
+// rest waits until an idle cluster has no work left in dormant ranges, and is within its limits.
 func (z *dormancy) rest() bool {
 	s := z.sim
 	if !z.on {
@@ -192,7 +194,8 @@ func (z *dormancy) checkCollected() error {
 	for _, n := range z.sim.machines {
 		for _, m := range n.marks() {
 			c, hold := m.Decode(), n.table.ProtectedForBackups()
-			if mvcc.StatsFromProto(c.Stats).MayHaveGarbage() && (hold == 0 || c.GCDue <= hold.Wall()) {
+			held := hold != 0 && c.GCDue > hold.Wall()
+			if mvcc.StatsFromProto(c.Stats).MayHaveGarbage() && !held {
 				return fmt.Errorf("%s is dormant on %s with garbage: %+v %v", c.Range, n, c.Header, c.Stats)
 			}
 		}

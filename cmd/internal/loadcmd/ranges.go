@@ -20,6 +20,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/loadtest"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -116,7 +117,7 @@ func userRanges(ctx context.Context, c *client.Client, limit int) ([]loadtest.Ra
 		d := r.GetDescriptor_()
 		start, _ := kv.StripUserKey(d.GetStart())
 		one := loadtest.Range{
-			ID: ids.RangeID(d.GetRangeId()), Start: start, Leader: ids.NodeID(r.GetLeaderNode()),
+			ID: ids.RangeID(d.GetRangeId()), Start: start, Leader: ids.NodeID(ops.LeaderOf(r)),
 		}
 		if end, bounded := kv.StripUserKey(d.GetEnd()); bounded {
 			one.End = end
@@ -349,8 +350,12 @@ func spread(ctx context.Context, c *client.Client, f *flags, r *rangeFlags) erro
 }
 
 // moves returns the transfers that would balance the leaders, and each node's leader count. even
-// reports whether every range has a leader and no node leads much more than its share.
+// reports whether every range has a leader and no node leads much more than its share. Dormant
+// ranges do not count, unless they are unavailable.
 func moves(ranges []*adminpb.RangeInfo) (transfers []move, led map[ids.NodeID]int, even bool) {
+	ranges = slices.DeleteFunc(slices.Clone(ranges), func(r *adminpb.RangeInfo) bool {
+		return r.GetDormant() && r.GetLeaderNode() != 0
+	})
 	led = make(map[ids.NodeID]int)
 	lost := false
 	for _, r := range ranges {

@@ -140,22 +140,10 @@ func (s *rangeRecovery) restoreMode(ctx context.Context) {
 // recoverAll recovers every leaderless range that has a replica on the kept node. The system range
 // comes first, because the placement driver cannot run without it.
 func (s *rangeRecovery) recoverAll(ctx context.Context) error {
-	reply, err := ops.Call(ctx, s.conn, adminpb.CopiesClient.Copies,
-		&adminpb.CopiesRequest{Leaderless: true})
+	// Sessions precede their keys: a replica shows its last writes only once it is halted.
+	leaderless, err := s.listLeaderless(ctx)
 	if err != nil {
 		return err
-	}
-	// Sessions precede their keys: a replica shows its last writes only once it is halted.
-	slices.SortStableFunc(reply.GetCopies(), byStart)
-	var leaderless []uint64
-	for _, x := range reply.GetCopies() {
-		if x.GetNodeId() != s.keep {
-			continue
-		}
-		if x.GetError() != "" {
-			return fmt.Errorf("n%d is not responding: %s", s.keep, x.GetError())
-		}
-		leaderless = append(leaderless, rangeOf(x))
 	}
 	if err := s.recoverEach(ctx, leaderless, (*worker).recoverRange); err != nil {
 		return err

@@ -106,13 +106,10 @@ func (s *rangeRecovery) someReportLeader(ctx context.Context) (bool, error) {
 // someAreNotLeaderless reports whether the kept node omits a range that needs the --gone nodes from
 // its leaderless ones. The queries load no replica.
 func (s *rangeRecovery) someAreNotLeaderless(ctx context.Context) (bool, error) {
-	reply, err := ops.Call(ctx, s.conn, adminpb.CopiesClient.Copies,
-		&adminpb.CopiesRequest{Leaderless: true})
+	list, err := s.listLeaderless(ctx)
 	leaderless := map[uint64]bool{}
-	for _, x := range reply.GetCopies() {
-		if x.GetNodeId() == s.keep {
-			leaderless[rangeOf(x)] = true
-		}
+	for _, id := range list {
+		leaderless[id] = true
 	}
 	omitted := func(r *adminpb.SurveyedReplica) bool {
 		return s.needsGone(r.GetCopy()) && !leaderless[rangeOf(r.GetCopy())]

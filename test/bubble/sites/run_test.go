@@ -62,7 +62,7 @@ func play(t *testing.T, seed uint64, procedures ...func(*run)) *ledger {
 		r := &run{
 			ledger: l, t: t, w: w, ctx: ctx, rng: rand.New(rand.NewPCG(seed, 0)),
 			maxLoaded: 2 * int(1-seed%2),
-			lost: map[string]bool{}, unlisted: map[epoch]time.Time{},
+			lost:      map[string]bool{}, unlisted: map[epoch]time.Time{},
 		}
 		r.primary, r.standby = r.newSite("a"), r.newSite("b")
 		r.put(r.primary, headKey, firstLink)
