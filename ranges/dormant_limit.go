@@ -133,7 +133,7 @@ func (t *Table) leastRecentlyUsed(needed int) []candidate {
 	var list []candidate
 	t.mu.RLock()
 	for _, r := range t.mu.byID { // they are sorted below
-		if r.state.Load().canSleep() {
+		if r.state.Load().isSettled() {
 			list = append(list, candidate{r, r.sleeper.usedAt.Load()})
 		}
 	}

@@ -33,16 +33,11 @@ import (
 // The next leader writes above all reads of this one, because the notice is a departure (R9e), and
 // because this node's own clock is above them. It looks up write IDs on disk, like any new leader.
 
-// canSleep reports whether ranges like this one ever sleep.
-func (s *state) canSleep() bool {
-	return s.initialized() && s.desc.GetStart()[0] == kv.UserPrefix
-}
-
 // isSettled reports whether the applied state can be described by a mark.
 func (s *state) isSettled() bool {
 	notVoter := func(p *metapb.Replica) bool { return p.GetRole() != roleVoter }
-	return s.canSleep() && !s.destroyed && s.desc.GetMerge() == nil &&
-		len(s.desc.GetReplicas()) <= dormant.MaxVoters &&
+	return s.initialized() && s.desc.GetStart()[0] == kv.UserPrefix && !s.destroyed &&
+		s.desc.GetMerge() == nil && len(s.desc.GetReplicas()) <= dormant.MaxVoters &&
 		!slices.ContainsFunc(s.desc.GetReplicas(), notVoter) &&
 		(s.data.Stats.Intents == 0 || canary.On(canary.SleepsWithLock))
 }

@@ -239,6 +239,7 @@ func (c *control) replied(from ids.NodeID, r *metapb.NodeReportReply) {
 
 // runCommand executes a placement command and traces the result.
 func (s *Sim) runCommand(n *node, o *metapb.Order) {
+	s.dormancy.commandAt = s.loop.now
 	n.table.RunCommand(o, func(err error) {
 		name := o.Kind.String()
 		s.loop.tracef("%s command %s r%d: %v", n.id, name, o.RangeId, err)

@@ -58,6 +58,8 @@ type dormancy struct {
 	sim  *Sim
 	rand *rand.Rand
 	on   bool // the limits apply
+	// commandAt is when a node last received a command of the driver.
+	commandAt time.Duration
 
 	terms    map[ids.RangeID]ids.Term // the highest term in which each range has had a leader
 	obsolete map[obsoleteRange]time.Duration

@@ -162,10 +162,11 @@ func (z *dormancy) rest() bool {
 		return true
 	}
 	var err error
-	for end := s.loop.now + restTimeout; s.err == nil; {
+	began := s.loop.now
+	for end := s.loop.now + placementTimeout + restTimeout; s.err == nil; {
 		if err = errors.Join(z.checkLimits(), z.checkCollected(), z.checkStatus()); err == nil {
 			return true
-		} else if s.loop.now >= end {
+		} else if s.loop.now >= min(end, max(began, z.commandAt)+restTimeout) {
 			break
 		}
 		s.until(s.loop.now+time.Second, func() bool { return false })
@@ -174,12 +175,14 @@ func (z *dormancy) rest() bool {
 }
 
 // checkLimits returns an error if a node above its limit has a loaded replica that could sleep.
+// The record of an aborted transaction outlasts a run, and keeps its range loaded.
 func (z *dormancy) checkLimits() error {
 	for _, n := range z.sim.machines {
 		counts := n.table.Dormancy()
-		for _, d := range n.descriptors() {
+		for _, r := range n.replicas() {
+			d := r.Descriptor
 			if counts.Loaded > counts.Limit && d.Start[0] == kv.UserPrefix &&
-				n.table.MarkOf(rangeOf(d)) == "" {
+				r.Applied.Stats.GetIntents() == 0 && n.table.MarkOf(rangeOf(d)) == "" {
 				return fmt.Errorf("%s has %d loaded replicas and a limit of %d, but r%d is loaded",
 					n, counts.Loaded, counts.Limit, d.RangeId)
 			}
@@ -236,7 +239,8 @@ func (z *dormancy) checkStatus() error {
 	return nil
 }
 
-// checkScanLoadsNothing scans all keys of a cluster at rest.
+// checkScanLoadsNothing scans all keys of a cluster at rest. The result says nothing if placement
+// begins an operator meanwhile, which is rare.
 func (z *dormancy) checkScanLoadsNothing() bool {
 	s := z.sim
 	if !z.on {
@@ -248,10 +252,14 @@ func (z *dormancy) checkScanLoadsNothing() bool {
 		}
 		return sum
 	}
-	before := loads()
+	before, began := loads(), s.loop.now
 	if _, ok := s.scanAll(); !ok {
 		return false
 	}
+	if z.commandAt >= began {
+		return z.rest() && s.quiesce()
+	}
+	s.count("scans_of_dormant_ranges")
 	return loads() == before || s.failed("a scan of a cluster at rest loaded %d replicas:\n%s",
 		loads()-before, s.describe())
 }

@@ -58,6 +58,7 @@ var sometimes = []string{
 	"unloads", "loads", "dormant_reads", "dormant_watches", "mark_comparisons_failed",
 	"wakes_by_the_driver", "loads_without_a_leader", "crashes_after_unloads", "crashes_after_loads",
 	"sleep_notices_lost", "sleep_notices_delayed", "sleep_notices_duplicated",
+	"scans_of_dormant_ranges",
 }
 
 // sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
