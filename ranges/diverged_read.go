@@ -4,12 +4,14 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -245,12 +247,9 @@ func (s *state) applyMetadata(k logentry.Kind, body []byte) (err error) {
 }
 
 // Within returns the local ranges that overlap a span, in key order.
-func (t *Table) Within(start, end []byte) (list []ids.RangeID) {
-	t.loadWithin(start, end)
-	for _, r := range t.replicasWithin(0, start, end) {
-		list = append(list, r.id)
-	}
-	return list
+func (t *Table) Within(start, end []byte) []ids.RangeID {
+	return t.listWithin(start, end, math.MaxInt,
+		func(*state) bool { return true }, func(*dormant.Entry) bool { return true })
 }
 
 // replicasWithin returns the loaded replicas that overlap a span, except that of range id.

@@ -4,12 +4,12 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -46,8 +46,8 @@ var ErrNotDiverged = errors.New("this replica has not diverged")
 
 // Recover performs loss-of-quorum recovery: it makes the local replica the range's only member. The
 // caller must ensure that the other replicas cannot elect a leader. A replica that has a leader is
-// refused. answer is called once, on the range's Raft worker or before Recover returns. Concurrent
-// calls for one range share the result.
+// refused, and so is a dormant one with a live majority. answer is called once, on the range's Raft
+// worker or before Recover returns. Concurrent calls for one range share the result.
 //
 // Clients may have seen writes that the replica lacks, so a keyspace continues at a revision that
 // it has never issued, as in Table.Rebuild.
@@ -56,12 +56,16 @@ func (t *Table) Recover(id ids.RangeID, a RecoveryFloor, answer func(error)) {
 		return
 	}
 	done := func(err error) { t.diverged.end(id, err) }
+	if _, e := t.peekID(id); e != nil && t.dormancy.marks.MayElect(e) {
+		done(fmt.Errorf("recover %v: %w", id, ErrNotDiverged))
+		return
+	}
 	r := t.replica(id)
 	switch {
 	case r == nil || r.descriptor() == nil:
 		done(fmt.Errorf("recover %v: %w", id, ErrNoReplica))
 		return
-	case t.diverged.get(id) == nil && r.state.Load().lead.leader != 0:
+	case t.diverged.get(id) == nil && r.hasOrHadLeader():
 		done(fmt.Errorf("recover %v: %w", id, ErrNotDiverged))
 		return
 	}
@@ -74,6 +78,13 @@ func (t *Table) Recover(id ids.RangeID, a RecoveryFloor, answer func(error)) {
 		rs, err := t.writeRecovered(old, a, fork)
 		return []*store.ReplicaState{rs}, err
 	}, done)
+}
+
+// hasOrHadLeader reports whether the replica knows a leader, or has left the table, as it does on
+// its leader's notice.
+func (r *Replica) hasOrHadLeader() bool {
+	s := r.state.Load()
+	return s.lead.leader != 0 || s.destroyed
 }
 
 // restart stops a replica, and starts those that write puts in its place. write and done run on the
@@ -238,26 +249,10 @@ func (t *Table) Drop(id ids.RangeID, settled uint64, ends bool) error {
 
 // Leaderless returns the first local ranges from a key on that have no known leader, in key order.
 // It includes dormant ranges only if they have too few live voters.
-func (t *Table) Leaderless(from []byte, limit int) (list []ids.RangeID) {
-	const pageSize = 1024
-	noLeader := func(s *state) bool { return s.initialized() && s.lead.leader == 0 }
-	for more := true; more && len(list) < limit; more = from != nil {
-		replicas, entries, next := t.pageWithin(from, []byte{kv.EndPrefix}, pageSize, noLeader)
-		byStart := map[string]ids.RangeID{}
-		for _, r := range replicas {
-			byStart[string(r.descriptor().GetStart())] = r.id
-		}
-		for _, e := range entries {
-			if !t.dormancy.marks.MayElect(e) {
-				byStart[e.Mark.Start()] = e.Mark.Header().Range
-			}
-		}
-		for _, start := range slices.Sorted(maps.Keys(byStart)) {
-			list = append(list, byStart[start])
-		}
-		from = next
-	}
-	return list[:min(limit, len(list))]
+func (t *Table) Leaderless(from []byte, limit int) []ids.RangeID {
+	return t.listWithin(from, []byte{kv.EndPrefix}, limit,
+		func(s *state) bool { return s.initialized() && s.lead.leader == 0 },
+		func(e *dormant.Entry) bool { return !t.dormancy.marks.MayElect(e) })
 }
 
 // Late notices. A node can be down throughout a recovery and never learn of the divergence. When it

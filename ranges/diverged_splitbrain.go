@@ -150,7 +150,7 @@ func (t *Table) compareClaimWithMarks(x *claim) (notify []SplitBrainNotice) {
 			newer := e.Mark.Decode().Descriptor
 			notify = append(notify, SplitBrainNotice{Node: x.from, Claim: newer})
 		default:
-			t.loadByID(h.Range, true)
+			t.replica(h.Range)
 		}
 	}
 	return notify

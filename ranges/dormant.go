@@ -213,7 +213,7 @@ func (t *Table) Wake(ranges []uint64) (skipped []uint64) {
 		if !t.hasRoomToWake() {
 			return ranges[i:]
 		}
-		t.loadByID(ids.RangeID(id), true)
+		t.replica(ids.RangeID(id))
 	}
 	return nil
 }
@@ -227,7 +227,7 @@ func (t *Table) loadForRequest(e *dormant.Entry) (*Replica, *kv.Response) {
 	if t.spareElections() <= 0 {
 		return nil, overLimit("too many dormant ranges on this node are electing a leader")
 	}
-	r := t.loadByID(e.Mark.Header().Range, true)
+	r := t.replica(e.Mark.Header().Range)
 	if r == nil {
 		return nil, unavailable("cannot load the range on this node")
 	}
@@ -260,7 +260,7 @@ func (r *Replica) awaitLeader(f func()) bool {
 
 // whenAwake loads a range for a command, and calls f with its replica, or nil, after its election.
 func (t *Table) whenAwake(id ids.RangeID, f func(*Replica)) {
-	r := t.loadByID(id, true)
+	r := t.replica(id)
 	if r != nil {
 		r.touch()
 	}

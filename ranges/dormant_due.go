@@ -92,7 +92,7 @@ func (t *Table) wakeDue() {
 		if marks.Has(e) && marks.MayElect(e) {
 			c := e.Mark.Decode()
 			budget -= max(c.Stats.GetLiveBytes(), minDueBytes)
-			if r := t.loadByID(c.Range, true); r != nil && collect {
+			if r := t.replica(c.Range); r != nil && collect {
 				r.collectSoon()
 			}
 		}
@@ -106,13 +106,17 @@ func (t *Table) wakeDue() {
 	for len(early.list) > 0 && isRipe(early.list[0], wall) && wake(early.list[0], true) {
 		early.list[0], early.list = nil, early.list[1:]
 	}
-	// A backup that is behind holds all garbage from its checkpoint on.
-	if hold := t.ProtectedForBackups(); hold != 0 {
-		wall = min(wall, hold.Wall()+gcDelay(t.cfg.GCWindow))
-	}
-	for _, e := range marks.Due(dormant.DueGC, wall, limit) {
+	for _, e := range marks.Due(dormant.DueGC, min(wall, t.heldAfter()), limit) {
 		wake(e, false)
 	}
+}
+
+// heldAfter returns the due time after which a backup that is behind holds all garbage.
+func (t *Table) heldAfter() int64 {
+	if hold := t.ProtectedForBackups(); hold != 0 {
+		return hold.Wall() + gcDelay(t.cfg.GCWindow)
+	}
+	return math.MaxInt64
 }
 
 // collectSoon makes a replica that has been loaded collect its garbage as soon as it leads.
@@ -138,11 +142,14 @@ func (t *Table) findEarlyGC() {
 		return
 	}
 	early.scanAt = now + earlyScanEvery
+	heldAfter := t.heldAfter()
 	all, view := t.dormancy.marks.Due(dormant.DueGC, math.MaxInt64, -1), &Replica{table: t}
 	early.list = slices.DeleteFunc(all, func(e *dormant.Entry) bool {
-		// A range that slept while it needed space has its early due time already.
 		h := e.Mark.Header()
-		return h.GCDue <= h.Newest.Wall()+2*gcDelay(fullGCWindow) ||
-			!view.needsSpace(stateOfMark(e.Mark.Decode()))
+		if h.GCDue > h.Newest.Wall()+2*gcDelay(fullGCWindow) {
+			return !view.needsSpace(stateOfMark(e.Mark.Decode()))
+		}
+		// Its due time is early already. A backup may postpone that, but not on a full disk.
+		return h.GCDue <= heldAfter || !view.diskNearlyFull(stateOfMark(e.Mark.Decode()))
 	})
 }

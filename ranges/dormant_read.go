@@ -88,6 +88,11 @@ func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Res
 		rd.answer(t.versionError(req.Timestamp, err))
 		return true
 	}
+	// Only a leader may find that a key has expired. A confirmation does not advance the clocks of
+	// a minority, so one of them could serve the key again afterwards.
+	if due := e.Mark.Header().ExpiryDue; due != 0 && rd.ts.Wall() >= due {
+		return false
+	}
 	z.marks.Confirm([]*dormant.Entry{e}, rd.ts, func(all []dormant.Outcome) {
 		rd.confirmed(all[0], done)
 	})

@@ -2,6 +2,9 @@ package ranges
 
 import (
 	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
 
 	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -105,7 +108,7 @@ func (t *Table) surveyMark(e *dormant.Entry, outcome dormant.Outcome) *adminpb.S
 	case outcome == dormant.Confirmed:
 		c.Serves, c.Range.LeaderNode = true, uint64(e.Mark.Header().Leader)
 	case outcome == dormant.Disputed:
-		t.loadByID(r.id, true)
+		t.replica(r.id)
 		c.Error = "it is being loaded"
 	}
 	return found
@@ -155,4 +158,58 @@ func (t *Table) pageWithin(
 		entries = entries[:len(entries)-1]
 	}
 	return replicas, entries, next
+}
+
+// listWithin returns the first local ranges that overlap a span and are wanted, in key order. It
+// loads nothing.
+func (t *Table) listWithin(
+	start, end []byte, limit int, wanted func(*state) bool, wantedMark func(*dormant.Entry) bool,
+) (list []ids.RangeID) {
+	const pageSize = 1024
+	for more := true; more && len(list) < limit; more = start != nil {
+		replicas, entries, next := t.pageWithin(start, end, pageSize, wanted)
+		byStart := map[string]ids.RangeID{}
+		for _, r := range replicas {
+			byStart[string(r.descriptor().GetStart())] = r.id
+		}
+		for _, e := range entries {
+			if wantedMark(e) {
+				byStart[e.Mark.Start()] = e.Mark.Header().Range
+			}
+		}
+		for _, key := range slices.Sorted(maps.Keys(byStart)) {
+			list = append(list, byStart[key])
+		}
+		start = next
+	}
+	return list[:min(limit, len(list))]
+}
+
+// AwaitAvailability calls done once Describe tells whether the ranges can serve, which the recovery
+// planner relies on. That takes an election for a mark that a voter disputes, and for a replica
+// that has just been loaded: until then, it would seem to have lost its quorum.
+func (t *Table) AwaitAvailability(list []ids.RangeID, done func()) {
+	var left atomic.Int64
+	left.Store(int64(len(list)) + 1)
+	finishOne := func(*Replica) {
+		if left.Add(-1) == 0 {
+			done()
+		}
+	}
+	for _, id := range list {
+		_, e := t.peekID(id)
+		if e == nil {
+			t.whenAwake(id, finishOne)
+			continue
+		}
+		t.dormancy.marks.Confirm([]*dormant.Entry{e}, t.cfg.Clock.NowOrLast(),
+			func(outcomes []dormant.Outcome) {
+				if outcomes[0] == dormant.Disputed {
+					t.cfg.Execute(func() { t.whenAwake(id, finishOne) })
+				} else {
+					finishOne(nil)
+				}
+			})
+	}
+	finishOne(nil)
 }

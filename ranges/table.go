@@ -263,8 +263,8 @@ func (t *Table) peek(key []byte, before bool) (*Replica, *dormant.Entry) {
 	return nil, t.dormancy.marks.Find(key, before)
 }
 
-// replica returns the replica of a range, or nil. It loads a dormant replica.
-func (t *Table) replica(id ids.RangeID) *Replica { return t.loadByID(id, false) }
+// replica returns the replica of a range, or nil. It loads a dormant replica, which campaigns.
+func (t *Table) replica(id ids.RangeID) *Replica { return t.loadByID(id, true) }
 
 // all returns the loaded replicas ordered by range ID.
 func (t *Table) all() []*Replica {

@@ -309,6 +309,14 @@ func (t *Transport) HandshakeDone(n ids.NodeID) bool {
 	return p == nil || p.decided.Load() || p.addr.Load() != nil
 }
 
+// AcceptedBy reports whether a node has accepted this process in a handshake, and so knows of no
+// rollback of its disk. If not, it starts dialing. Safe for concurrent use.
+func (t *Transport) AcceptedBy(n ids.NodeID) bool {
+	p := t.peer(n)
+	_, detour := t.detours.isOpen(n)
+	return detour || p != nil && p.addr.Load() != nil
+}
+
 // routes reports whether a node is reachable by stream, and whether a detour to it is open. Support
 // datagrams use the detour if it is open.
 func (t *Transport) routes(n ids.NodeID) (stream, detour bool) {

@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/server/admin"
 )
 
 // The node's side of dormant replicas: it compares marks with its peers, and reports them to the
@@ -25,12 +26,18 @@ const (
 )
 
 // compareMarks implements ranges.Config.CompareMarks. At most one call per peer is in flight.
+//
+// A rolled-back disk may have a mark that its node has given up since. Like votes, requests and
+// replies therefore go only to a peer that has accepted this process in a handshake.
 func (n *node) compareMarks(
 	to ids.NodeID, r *metapb.CompareMarksRequest, done func(*metapb.CompareMarksReply, error),
 ) {
 	//lint:allow bare-go it ends with its connection, and done only answers waiting requests
 	go func() {
 		conn, err := n.router.Conn(to)
+		if err == nil && !n.transport.AcceptedBy(to) {
+			err = admin.ErrNoHandshake
+		}
 		if err != nil {
 			done(nil, err)
 			return

@@ -242,7 +242,7 @@ func (in *Inspection) Replicas() (list []*InspectedReplica, complete bool, err e
 	skipped, err := in.scan(Span{rawKey(all.Lo), rawKey(all.Hi)}, false, func(key, v []byte) error {
 		of, sub, _ := keys.DecodeRange(key)
 		if of != id {
-			id, p, r = of, preload{}, &InspectedReplica{}
+			id, p, r = of, preload{id: of}, &InspectedReplica{}
 		}
 		err := r.take(&p, sub, v)
 		if sub == keys.RangeDescriptor && err == nil && r.Replica >= p.tombstone {

@@ -248,6 +248,7 @@ func (s *Set) poll(p *peer, after callbacks) callbacks {
 	p.asking = true
 	r := &metapb.CompareMarksRequest{
 		Timestamp: uint64(s.cfg.Clock.Peek()), Incarnation: p.incarnation, Position: p.position,
+		FromNode: uint64(s.cfg.Self),
 	}
 	var compared []*Entry
 	var waiters []served

@@ -34,6 +34,9 @@
 // its iterator, because a loaded replica may change the data. No step depends on the passage of
 // time. test/models/dormant checks the argument exhaustively within small bounds.
 //
+// An expiry acts like a version that the replica lacks, so a mark cannot be read from its ExpiryDue
+// on.
+//
 // # One round trip for all marks
 //
 // A node does not ask about each mark for each read. It remembers which peers have agreed to a

@@ -53,15 +53,27 @@ func (s *Set) rank(v *voters, leader ids.NodeID) int64 {
 	return rank
 }
 
-// Due returns up to limit entries that are due by a wall time, the most overdue first.
+// Due returns up to limit entries that are due by a wall time, the most overdue first. It skips
+// those that cannot elect a leader, which would otherwise hide the others throughout an outage.
 func (s *Set) Due(kind DueKind, by int64, limit int) (list []*Entry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	electable := map[*voters]bool{}
+	for _, v := range s.voters {
+		if s.mayElect(v) {
+			electable[v] = true
+		}
+	}
+	if len(electable) == 0 {
+		return nil
+	}
 	s.due[kind].Scan(func(d dueEntry) bool {
 		if d.at > by || len(list) == limit {
 			return false
 		}
-		list = append(list, d.entry)
+		if electable[d.entry.voters] {
+			list = append(list, d.entry)
+		}
 		return true
 	})
 	return list

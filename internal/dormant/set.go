@@ -258,16 +258,17 @@ func (s *Set) CountGet(e *Entry, period uint8) int {
 func (s *Set) MayElect(e *Entry) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if e.voters == nil {
-		return true
-	}
+	return e.voters == nil || s.mayElect(e.voters)
+}
+
+func (s *Set) mayElect(v *voters) bool {
 	live := 0
-	for _, p := range e.voters.peers {
+	for _, p := range v.peers {
 		if s.cfg.Live(p.node) {
 			live++
 		}
 	}
-	return live >= e.voters.needed()
+	return live >= v.needed()
 }
 
 // HasRoom reports whether a node with so many loaded replicas may load another for background work.

@@ -204,3 +204,20 @@ func TestAMarkIsNeverConfirmedAfterAMajorityHasDroppedIt(t *testing.T) {
 		}
 	}
 }
+
+func TestDueMarksWithoutAQuorumHideNoOthers(t *testing.T) {
+	s := NewSet(Config{
+		Self: 1, Live: func(n ids.NodeID) bool { return n < 8 }, Want: func(ids.NodeID, int) {},
+	})
+	for i, peer := range []uint64{8, 8, 2} {
+		d := &metapb.RangeDescriptor{
+			RangeId: uint64(i + 1), Start: []byte{byte(i)}, End: []byte{byte(i + 1)},
+			Replicas: []*metapb.Replica{{NodeId: 1}, {NodeId: peer}, {NodeId: 9}},
+		}
+		h := Header{Leader: 1, GCDue: int64(i + 1)}
+		s.Add((&Contents{Header: h, Descriptor: d, Stats: &metapb.RangeStats{}}).Encode())
+	}
+	if due := s.Due(DueGC, 99, 2); !slices.Equal(due, []*Entry{s.Get(3)}) {
+		t.Errorf("%d marks are due", len(due))
+	}
+}

@@ -1926,6 +1926,7 @@ type CompareMarksRequest struct {
 	Position      uint64                 `protobuf:"varint,3,opt,name=position,proto3" json:"position,omitempty"`
 	RangeIds      []uint64               `protobuf:"varint,4,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
 	Terms         []uint64               `protobuf:"varint,5,rep,packed,name=terms,proto3" json:"terms,omitempty"` // of the sender's mark of each of those ranges
+	FromNode      uint64                 `protobuf:"varint,6,opt,name=from_node,json=fromNode,proto3" json:"from_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1993,6 +1994,13 @@ func (x *CompareMarksRequest) GetTerms() []uint64 {
 		return x.Terms
 	}
 	return nil
+}
+
+func (x *CompareMarksRequest) GetFromNode() uint64 {
+	if x != nil {
+		return x.FromNode
+	}
+	return 0
 }
 
 type CompareMarksReply struct {
@@ -3836,13 +3844,14 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x12(\n" +
 	"\x10loads_per_second\x18\x04 \x01(\x01R\x0eloadsPerSecond\x12\x1d\n" +
 	"\n" +
-	"over_limit\x18\x05 \x01(\bR\toverLimit\"\xa4\x01\n" +
+	"over_limit\x18\x05 \x01(\bR\toverLimit\"\xc1\x01\n" +
 	"\x13CompareMarksRequest\x12\x1c\n" +
 	"\ttimestamp\x18\x01 \x01(\x06R\ttimestamp\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1a\n" +
 	"\bposition\x18\x03 \x01(\x04R\bposition\x12\x1b\n" +
 	"\trange_ids\x18\x04 \x03(\x04R\brangeIds\x12\x14\n" +
-	"\x05terms\x18\x05 \x03(\x04R\x05terms\"\x9a\x01\n" +
+	"\x05terms\x18\x05 \x03(\x04R\x05terms\x12\x1b\n" +
+	"\tfrom_node\x18\x06 \x01(\x04R\bfromNode\"\x9a\x01\n" +
 	"\x11CompareMarksReply\x12 \n" +
 	"\vincarnation\x18\x01 \x01(\x04R\vincarnation\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x12\x1b\n" +

@@ -77,6 +77,8 @@ type Config struct {
 	// Damaged, if set, describes a node that is down and waiting to repair itself. It returns ""
 	// for any other node.
 	Damaged func(ids.NodeID) string
+	// AcceptedBy reports whether a peer has accepted this process in a handshake.
+	AcceptedBy func(ids.NodeID) bool
 	// RecoverClock, if set, moves the clock to the present before a recovery. known is a timestamp
 	// that the lost nodes have issued, or 0.
 	RecoverClock func(ctx context.Context, known hlc.Timestamp) error
@@ -115,7 +117,7 @@ func New(cfg Config) *Service {
 func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterAdminServer(g, a)
 	adminpb.RegisterRolloutServer(g, rolloutService{table: a.table})
-	adminpb.RegisterMarksServer(g, marksService{table: a.table})
+	adminpb.RegisterMarksServer(g, marksService{table: a.table, acceptedBy: a.cfg.AcceptedBy})
 	adminpb.RegisterRecoveryServer(g, newRecoveryService(a))
 	adminpb.RegisterAccessServer(g, a)
 	adminpb.RegisterCopiesServer(g, a)

@@ -95,6 +95,14 @@ func (a *Service) localReplicas(
 			wanted = append(wanted, ids.RangeID(m.GetRangeId()))
 		}
 	}
+	if r.GetRangeId() != 0 {
+		known := make(chan struct{})
+		a.table.AwaitAvailability(wanted, func() { close(known) })
+		select {
+		case <-known:
+		case <-ctx.Done():
+		}
+	}
 	why := make(map[ids.RangeID]*metapb.Contest, len(divergences))
 	for _, m := range divergences {
 		why[ids.RangeID(m.GetRangeId())] = m

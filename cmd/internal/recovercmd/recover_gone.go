@@ -94,7 +94,7 @@ func (s *rangeRecovery) needsGone(x *adminpb.RangeCopy) bool {
 }
 
 // someReportLeader reports whether any replica of a range that needs the --gone nodes names a
-// leader. The query loads every dormant replica.
+// leader. The reply has every replica of every node.
 func (s *rangeRecovery) someReportLeader(ctx context.Context) (bool, error) {
 	reply, err := ops.Call(ctx, s.conn, adminpb.CopiesClient.Copies,
 		&adminpb.CopiesRequest{Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix}})
@@ -104,7 +104,7 @@ func (s *rangeRecovery) someReportLeader(ctx context.Context) (bool, error) {
 }
 
 // someAreNotLeaderless reports whether the kept node omits a range that needs the --gone nodes from
-// its leaderless ones. The queries load no replica.
+// its leaderless ones. Its queries are paged.
 func (s *rangeRecovery) someAreNotLeaderless(ctx context.Context) (bool, error) {
 	list, err := s.listLeaderless(ctx)
 	leaderless := map[uint64]bool{}

@@ -1,0 +1,142 @@
+package ranges
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/fullness"
+	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/recovery"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
+)
+
+func TestAnExpiredKeyOfADormantRangeStaysExpiredOnASlowerClock(t *testing.T) {
+	t.Parallel()
+	lose := false
+	w := withLimits(t, func(c *Config) {
+		self, compare := c.Node, c.CompareMarks
+		if compare == nil {
+			return
+		}
+		c.CompareMarks = func(to ids.NodeID, r *metapb.CompareMarksRequest,
+			done func(*metapb.CompareMarksReply, error),
+		) {
+			if lose && self == 1 && to == 3 {
+				done(nil, errors.New("lost"))
+				return
+			}
+			compare(to, r, done)
+		}
+	})
+	expiry := w.leader(2).putTTL("k", "v", 5*time.Minute).Wall() + 300_000
+	w.sleep(2)
+	// No maintenance step has reached the range, as with a backlog in wakeDue.
+	w.wall, w.nodes[1].ahead, lose = expiry-10, 20, true
+	get := func(n ids.NodeID) *kv.Response {
+		return w.nodes[n].do(&kv.Request{Verb: kv.VerbGet, Key: key("k")})
+	}
+	first := get(1)
+	second := get(3)
+	if first.Code != kv.CodeNotFound || second.Code == kv.CodeOK {
+		t.Errorf("the first get returned %v, and the second %v", first.Code, second.Code)
+	}
+}
+
+func TestANearlyFullDiskOverridesAStuckBackupAlsoInDormantRanges(t *testing.T) {
+	t.Parallel()
+	for _, sleeps := range []bool{false, true} {
+		t.Run(fmt.Sprint("sleeps=", sleeps), func(t *testing.T) {
+			const window = 3 * time.Minute
+			w := withLimits(t, func(c *Config) { c.GCWindow = window })
+			id := w.splitAll("k", "l")[0]
+			checkpoint := w.leader(id).put("k", "first")
+			live := func(seconds int) {
+				for range seconds {
+					for _, n := range w.nodes[1:] {
+						n.table.ProtectBackups(checkpoint)
+					}
+					w.live(1)
+				}
+			}
+			live(4 * 60)
+			w.fill(fullness.Nearly, 1, 2, 3)
+			live(2)
+			l := w.leader(id)
+			del := &kv.Request{Verb: kv.VerbDelete, Key: key("k"), Identity: l.identity()}
+			wantCode(t, l.do(del), kv.CodeOK)
+			if sleeps {
+				w.sleep(id)
+			}
+			live(6 * 60)
+			var garbage int64
+			if m := w.nodes[1].table.MarkOf(id); m != "" {
+				garbage = m.Decode().Stats.GarbageBytes
+			} else {
+				garbage = w.nodes[1].table.loaded(id).state.Load().data.Stats.GarbageBytes
+			}
+			if garbage > 0 {
+				t.Errorf("%d bytes of garbage after six minutes, %d loads", garbage, w.loads())
+			}
+		})
+	}
+}
+
+func TestRecoverRefusesAHealthyRangeWhetherOrNotItIsDormant(t *testing.T) {
+	t.Parallel()
+	for _, sleeps := range []bool{false, true} {
+		t.Run(fmt.Sprint("sleeps=", sleeps), func(t *testing.T) {
+			w := withLimits(t, nil)
+			w.leader(2).put("k", "v")
+			if sleeps {
+				w.sleep(2)
+			}
+			result := errors.New("no answer")
+			floor := RecoveryFloor{Generation: 1000, Replica: 1000, Term: 1000, Recoveries: 1}
+			w.nodes[3].table.Recover(2, floor, func(err error) { result = err })
+			w.runUntilIdle()
+			if !errors.Is(result, ErrNotDiverged) {
+				t.Errorf("got %v", result)
+			}
+		})
+	}
+}
+
+// This follows Service.Settle for "ranges recover r2 --keep n1 --gone n3". n1 and n2 are a quorum.
+func TestThePlannerRefusesARangeThatHasAQuorumButNoLeader(t *testing.T) {
+	t.Parallel()
+	for name, prepare := range map[string]func(*world){
+		"dormant":     func(*world) {},
+		"just loaded": func(w *world) { w.nodes[1].table.replica(2) },
+		"disputed":    func(w *world) { w.nodes[2].table.loadByID(2, false) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := withLimits(t, nil)
+			w.leader(2).put("k", "v")
+			d := w.descriptor(2)
+			w.sleep(2)
+			w.nodes[3].crash()
+			w.live(5)
+			prepare(w)
+			copies := []*adminpb.RangeCopy{{NodeId: 3, Error: "no answer"}}
+			for _, n := range w.nodes[1:3] {
+				list, known := n.table.Within(d.GetStart(), d.GetEnd()), false
+				n.table.AwaitAvailability(list, func() { known = true })
+				for w.runUntilIdle(); !known; w.live(1) {
+				}
+				n.table.Describe(list[0], func(r *adminpb.ReplicaInfo, info *adminpb.RangeInfo, _ bool) {
+					copies = append(copies, &adminpb.RangeCopy{NodeId: uint64(n.id), Replica: r, Range: info})
+				})
+				w.runUntilIdle()
+			}
+			r := &adminpb.SettleRequest{RangeId: 2, KeepNode: 1, GoneNodes: []uint64{3}}
+			if plan, err := recovery.NewPlan(r, copies); err == nil {
+				t.Errorf("it recovers %v, and halts %v", plan.Recover, recovery.Abandoned(plan, r, copies))
+			}
+		})
+	}
+}
