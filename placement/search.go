@@ -35,9 +35,6 @@ func (d *Driver) search(start, end []byte, query *adminpb.RangeSearch) *adminpb.
 
 // tallyAll answers a search that only counts all ranges, as status does while a node is down, at a
 // cost per replica set. It returns nil for any other search, or if a gap must be located.
-//
-// The dormant ranges of a set count under one leader, although lookups spread them over the voters
-// that are equally fit to replace their last leader.
 func (c *cluster) tallyAll(start, end []byte, query *adminpb.RangeSearch) *adminpb.RangeTally {
 	_, first, _ := c.dir.byStart.Min()
 	if len(start) > 0 || proto.Size(query) > 0 || c.dir.adjacent != len(c.dir.byID)-1 ||
@@ -50,7 +47,9 @@ func (c *cluster) tallyAll(start, end []byte, query *adminpb.RangeSearch) *admin
 	}
 	var info adminpb.RangeInfo
 	c.sets.Scan(func(_ uint64, s *replicaSet) bool {
-		c.describe(c.sample(s), &info)
+		if c.describe(c.sample(s), &info); info.Dormant {
+			info.LeaderNode = 0
+		}
 		tally.Sets = append(tally.Sets, &adminpb.ReplicaSetCount{
 			Replicas: info.Descriptor_.GetReplicas(), LeaderNode: info.LeaderNode,
 			Ranges: uint64(s.ranges.Len()),

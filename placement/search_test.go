@@ -2,7 +2,6 @@ package placement
 
 import (
 	"fmt"
-	"maps"
 	"slices"
 	"testing"
 
@@ -45,7 +44,7 @@ func TestOneCallSearchesAndReturnsABoundedNumberOfRanges(t *testing.T) {
 func TestATallyFromReplicaSetsMatchesASearchOfEachRange(t *testing.T) {
 	t.Parallel()
 	// A tally with a start key visits the ranges.
-	tally := func(d *Driver, start []byte, leaders bool) string {
+	tally := func(d *Driver, start []byte) string {
 		got := d.List(&adminpb.ListRangesRequest{Start: start, Search: &adminpb.RangeSearch{}}).GetTally()
 		counts := map[string]uint64{}
 		for _, set := range got.GetSets() {
@@ -53,11 +52,8 @@ func TestATallyFromReplicaSetsMatchesASearchOfEachRange(t *testing.T) {
 			for _, p := range set.GetReplicas() {
 				replicas = append(replicas, fmt.Sprint(p.GetNodeId(), p.GetRole()))
 			}
-			leader := set.GetLeaderNode()
-			if slices.Sort(replicas); !leaders {
-				leader = min(leader, 1)
-			}
-			counts[fmt.Sprint(replicas, leader)] += set.GetRanges()
+			slices.Sort(replicas)
+			counts[fmt.Sprint(replicas, set.GetLeaderNode())] += set.GetRanges()
 		}
 		return fmt.Sprint(got.GetMatched(), got.GetStart(), got.GetEnd(), got.GetGapEnd(), counts)
 	}
@@ -70,9 +66,7 @@ func TestATallyFromReplicaSetsMatchesASearchOfEachRange(t *testing.T) {
 			if m.compare(); seed%2 == 1 {
 				m.dormantEvent()
 			}
-			leaders := !slices.ContainsFunc(slices.Collect(maps.Values(m.c.dir.byID)),
-				func(r *rangeState) bool { return r.dormant })
-			if got, want := tally(d, nil, leaders), tally(d, []byte{1}, leaders); got != want {
+			if got, want := tally(d, nil), tally(d, []byte{1}); got != want {
 				t.Fatalf("the tally is %s, want %s", got, want)
 			}
 			fromSets += boolToInt(m.c.tallyAll(nil, []byte{0xff}, &adminpb.RangeSearch{}) != nil)
