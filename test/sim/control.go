@@ -229,6 +229,10 @@ func (c *control) replied(from ids.NodeID, r *metapb.NodeReportReply) {
 		c.n.membership = *r.Standing
 	}
 	if c.n.membership == metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED {
+		// A real node stops, whatever it holds. Here it runs on, and must become empty.
+		for _, m := range c.n.marks() {
+			c.wake([]uint64{uint64(m.Header().Range)})
+		}
 		return
 	}
 	c.wake(r.Wake)

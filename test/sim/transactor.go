@@ -246,6 +246,10 @@ func (n *node) ensureResolver() {
 // all binaries support them.
 func (s *Sim) allowTxns() {
 	s.txnsAllowed = true
+	s.spreadVersion()
+}
+
+func (s *Sim) spreadVersion() {
 	for _, n := range s.machines {
 		if n.alive && n.table != nil {
 			n.survives(n.learnVersion)
@@ -277,6 +281,9 @@ func (s *Sim) beginFinalize(r *rand.Rand) {
 				n.survives(n.learnVersion)
 			}
 		})
+	}
+	if s.hasLimits() { // a node that has joined meanwhile must be able to unload
+		s.loop.after(at-s.loop.now+finalizeSpread, s.spreadVersion)
 	}
 }
 
