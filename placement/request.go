@@ -199,6 +199,9 @@ func (c *cluster) requestTransfer(
 	if err := c.idle(r); err != nil {
 		return nil, "", err
 	}
+	if r.leader == to && r.dormant {
+		return nil, fmt.Sprintf("%v is dormant, and %v leads it once it is used", r.id(), to), nil
+	}
 	if r.leader == to {
 		return nil, fmt.Sprintf("%v already leads %v", to, r.id()), nil
 	}

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -31,15 +32,22 @@ func TestRealNodesConform(t *testing.T) {
 // Ranges sleep whenever they have been idle for a few milliseconds.
 func TestRealNodesConformWithDormantRanges(t *testing.T) {
 	t.Parallel()
-	checkConformance(t, func(cfg *Config) {
+	loads := checkConformance(t, func(cfg *Config) {
 		cfg.MaxLoadedReplicas, cfg.maintainEvery = 1, 10*time.Millisecond
+	})
+	t.Cleanup(func() {
+		if loads.Load() == 0 {
+			t.Error("no check has met a dormant range")
+		}
 	})
 }
 
-func checkConformance(t *testing.T, opts ...option) {
+// checkConformance starts the checks in parallel. They count the replicas that their nodes load.
+func checkConformance(t *testing.T, opts ...option) (loads *atomic.Uint64) {
 	if testing.Short() {
 		t.Skip("starts real nodes")
 	}
+	loads = new(atomic.Uint64)
 	for name, check := range map[string]func(*testing.T, *client.Client){
 		"Conflicts":    conformance.Conflicts,
 		"Counters":     conformance.Counters,
@@ -56,6 +64,9 @@ func checkConformance(t *testing.T, opts ...option) {
 			// transaction an attempt, and the checks count attempts.
 			nodes[0].healthy(t, 3, 0)
 			check(t, openClient(t, nodes...))
+			for _, r := range nodes {
+				loads.Add(r.n.table.Counters().Loads)
+			}
 		})
 	}
 	for name, check := range map[string]func(*testing.T, *client.Client, conformance.Nodes){
@@ -73,4 +84,5 @@ func checkConformance(t *testing.T, opts ...option) {
 		r := startNode(t, nil, append(opts, func(cfg *Config) { cfg.GCWindow = 100 * time.Millisecond })...)
 		conformance.TooOld(t, r.open(t))
 	})
+	return loads
 }

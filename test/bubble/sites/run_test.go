@@ -12,6 +12,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/server"
 	"github.com/flotilla-kv/flotilla/test/bubble"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -83,10 +86,21 @@ func play(t *testing.T, seed uint64, procedures ...func(*run)) *ledger {
 
 func (r *run) newSite(name string) *site {
 	limit := func(cfg *server.Config) { cfg.MaxLoadedReplicas = r.maxLoaded }
+	nodes := 1
 	if r.sometimes(10, "a site has three nodes") {
-		return &site{Site: r.w.Site(name, 3, limit)}
+		nodes = 3
 	}
-	return &site{Site: r.w.Site(name, 1, limit)}
+	s := &site{Site: r.w.Site(name, nodes, limit)}
+	if r.maxLoaded == 0 {
+		return s
+	}
+	// The links are numbered, so each of these ranges is in use only now and then.
+	for _, link := range []string{"api1-2", "api1-5", "api2-3", "go0-2", "go0-4", "go0-7", "z"} {
+		split := &adminpb.SplitRangeRequest{Key: kv.UserKey(nil, []byte(linkPrefix+link))}
+		_, err := ops.Call(r.ctx, s.Client(), adminpb.AdminClient.SplitRange, split)
+		r.must("split", err)
+	}
+	return s
 }
 
 func (r *run) startClients() {

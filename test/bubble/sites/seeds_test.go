@@ -43,6 +43,7 @@ var expected = map[uint64][]string{
 		"a lock is contended: go", "a lock is contended: api", "a lock is contended: etcd",
 	},
 	50: {
+		"the primary has dormant ranges",
 		"a site has three nodes", "an agent runs during a drill", "a planned switch is under way",
 		"the backup is unreachable too", "the clients lose the old primary",
 		"a finished promotion is repeated", "a site is told to follow itself", "the primary is promoted",

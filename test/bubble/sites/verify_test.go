@@ -14,6 +14,8 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/history"
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/rows"
+	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -26,6 +28,7 @@ func (r *run) verify() {
 		}
 		return nil
 	})
+	r.noteDormancy()
 	acks, present := r.acknowledged(), map[string]string{}
 	for _, data := range []map[string]string{r.readNative(), r.readEtcd()} {
 		maps.Copy(present, data)
@@ -44,6 +47,16 @@ func (r *run) verify() {
 		case present[link] == "" && (!destroyed || a.at.Before(from)):
 			r.violate(checkWrites, "%s, acknowledged at %v, is neither present nor listed as lost", link, a.at)
 		}
+	}
+}
+
+func (r *run) noteDormancy() {
+	if r.maxLoaded == 0 {
+		return
+	}
+	status, _ := ops.Call(r.ctx, r.primary.Client(), adminpb.AdminClient.Status, &adminpb.StatusRequest{})
+	if status.GetDormant() > 0 {
+		r.note("the primary has dormant ranges")
 	}
 }
 
