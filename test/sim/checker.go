@@ -191,7 +191,8 @@ func (c *checker) recountAll() {
 func (c *checker) exact() error {
 	for _, n := range c.sim.machines {
 		for _, r := range n.replicas() {
-			if stats := mvcc.StatsFromProto(r.Applied.Stats); stats.Estimated() {
+			stats := mvcc.StatsFromProto(r.Applied.Stats)
+			if stats.Estimated() && !n.isHeld(n.table.MarkOf(rangeOf(r.Descriptor))) {
 				return fmt.Errorf("r%d on %s still has estimated statistics: %+v",
 					r.Descriptor.RangeId, n.id, stats)
 			}

@@ -191,14 +191,19 @@ func (z *dormancy) checkLimits() error {
 	return nil
 }
 
+// isHeld reports whether there is a mark whose garbage collection and recount wait for a backup.
+// The agents end before the final checks, so that is for good.
+func (n *node) isHeld(m dormant.Mark) bool {
+	hold := n.table.ProtectedForBackups()
+	return m != "" && hold != 0 && m.Header().GCDue > hold.Wall()
+}
+
 // checkCollected returns an error if a cold key with a TTL remains, or if a dormant range has
-// garbage. A backup, whose agents have ended by now, holds what is due after its checkpoint.
+// garbage.
 func (z *dormancy) checkCollected() error {
 	for _, n := range z.sim.machines {
 		for _, m := range n.marks() {
-			c, hold := m.Decode(), n.table.ProtectedForBackups()
-			held := hold != 0 && c.GCDue > hold.Wall()
-			if mvcc.StatsFromProto(c.Stats).MayHaveGarbage() && !held {
+			if c := m.Decode(); mvcc.StatsFromProto(c.Stats).MayHaveGarbage() && !n.isHeld(m) {
 				return fmt.Errorf("%s is dormant on %s with garbage: %+v %v", c.Range, n, c.Header, c.Stats)
 			}
 		}
