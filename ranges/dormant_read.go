@@ -2,15 +2,16 @@ package ranges
 
 import (
 	"github.com/flotilla-kv/flotilla/internal/dormant"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
 
-// Any replica of a dormant range serves gets, scans, exports and timestamp requests. It fixes the
-// timestamp, has its mark confirmed at it, and reads through a view, which takes the steps of any
-// other read. Replica.afterOpen checks that the mark is still there. Package dormant explains why
-// that is linearizable.
+// Any replica of a dormant range serves gets, scans, exports, timestamp requests and the refreshes
+// of transactions. It fixes the timestamp, has its mark confirmed at it, and reads through a view,
+// which takes the steps of any other read. Replica.afterOpen checks that the mark is still there.
+// Package dormant explains why that is linearizable.
 
 // A range that serves so many gets in a period of so many steps is loaded, so that further gets use
 // its lease and need no round trip.
@@ -57,6 +58,8 @@ func isRepeatable(req *kv.Request) bool {
 func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Response)) bool {
 	switch req.Verb {
 	case kv.VerbGet, kv.VerbScan, kv.VerbExport, kv.VerbReadTimestamp:
+	case kv.VerbRefresh:
+		return t.refreshDormant(e, req, done)
 	default:
 		return false
 	}
@@ -88,38 +91,71 @@ func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Res
 		rd.answer(t.versionError(req.Timestamp, err))
 		return true
 	}
-	// Only a leader may find that a key has expired. A confirmation does not advance the clocks of
-	// a minority, so one of them could serve the key again afterwards.
-	if due := e.Mark.Header().ExpiryDue; due != 0 && rd.ts.Wall() >= due {
-		return false
-	}
-	z.marks.Confirm([]*dormant.Entry{e}, rd.ts, func(all []dormant.Outcome) {
-		rd.confirmed(all[0], done)
-	})
-	return true
-}
-
-// confirmed continues a read from a view. done is the request's own callback.
-func (rd *read) confirmed(outcome dormant.Outcome, done func(*kv.Response)) {
-	view, t := rd.r, rd.r.table
-	switch {
-	case outcome == dormant.Confirmed:
-		t.dormancy.reads.Add(1)
-		if resp := rd.admit(view.state.Load()); resp != nil {
+	return t.whenConfirmed(view, req, rd.ts, done, func() {
+		if resp := rd.admit(s); resp != nil {
 			rd.answer(resp)
 		} else {
 			view.reads.push(rd, view)
 		}
-	case outcome == dormant.Unreachable && rd.req.Flags&kv.FlagAnyCopy == 0:
-		// An election would fail too, and a scan must not load every range to find that out.
-		rd.answer(view.notLeader(false))
-	default: // a loaded replica serves a follower read even without a quorum
-		t.cfg.Execute(func() {
-			if r, refusal := t.loadForRequest(view.sleeper.mark); r == nil {
-				rd.answer(refusal)
-			} else {
-				t.Submit(rd.req, done)
-			}
-		})
+	})
+}
+
+// refreshDormant is readDormant for a refresh. That must find every write that was acknowledged
+// before it began, whatever its version, so the mark is confirmed at a new timestamp.
+func (t *Table) refreshDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Response)) bool {
+	view := t.viewOf(e)
+	s := view.state.Load()
+	f := &refresh{r: view, req: req, done: done}
+	if f.begin(s); !holdsCheck(s.desc, f.reads[0]) {
+		f.answer(t.wrongRange(req.Key, req.End))
+		return true
 	}
+	if t.cfg.Clock.Update(f.at()) != nil {
+		return false // the leader refuses it
+	}
+	ts, err := t.cfg.Clock.Now()
+	if err != nil {
+		f.answer(clockError(err))
+		return true
+	}
+	return t.whenConfirmed(view, req, ts, done, func() {
+		t.cfg.Execute(func() { f.validate(s) })
+	})
+}
+
+// whenConfirmed calls serve once a view's mark is confirmed at ts. If that fails, it redirects the
+// request, or submits it again to the loaded replica. It returns false, and does nothing, if the
+// request needs a leader.
+func (t *Table) whenConfirmed(
+	view *Replica, req *kv.Request, ts hlc.Timestamp, done func(*kv.Response), serve func(),
+) bool {
+	// Only a leader may find that a key has expired. A confirmation does not advance the clocks of
+	// a minority, so one of them could serve the key again afterwards.
+	e := view.sleeper.mark
+	if due := e.Mark.Header().ExpiryDue; due != 0 && ts.Wall() >= due {
+		return false
+	}
+	refuse := func(resp *kv.Response) {
+		resp.ID = req.ID
+		done(resp)
+	}
+	t.dormancy.marks.Confirm([]*dormant.Entry{e}, ts, func(outcomes []dormant.Outcome) {
+		switch {
+		case outcomes[0] == dormant.Confirmed:
+			t.dormancy.reads.Add(1)
+			serve()
+		case outcomes[0] == dormant.Unreachable && req.Flags&kv.FlagAnyCopy == 0:
+			// An election would fail too, and a scan must not load every range to find that out.
+			refuse(view.notLeader(false))
+		default: // a loaded replica serves a follower read even without a quorum
+			t.cfg.Execute(func() {
+				if r, refusal := t.loadForRequest(e); r == nil {
+					refuse(refusal)
+				} else {
+					t.Submit(req, done)
+				}
+			})
+		}
+	})
+	return true
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/fullness"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -238,5 +239,38 @@ func TestADormantRivalIsFoundAndHalted(t *testing.T) {
 	}
 	if len(n.divergences) == 0 {
 		t.Errorf("no split brain was found after %d loads", w.loads())
+	}
+}
+
+func TestADormantRangeValidatesReadsWithoutAnElection(t *testing.T) {
+	t.Parallel()
+	w := withLimits(t, nil)
+	before := w.leader(2).put("a", "v")
+	written := w.leader(2).put("k", "v")
+	w.sleep(2)
+	refresh := func(n *node, since, at hlc.Timestamp) *kv.Response {
+		call := n.start(&kv.Request{
+			Verb: kv.VerbRefresh, Key: key("a"), Checks: []kv.Check{{Key: key("j"), End: key("l")}},
+			ExpectedVersion: since, Timestamp: at,
+		})
+		w.live(3) // a replica that finds no leader holds the request for a while
+		return call.resp
+	}
+	wantCode(t, refresh(w.nodes[3], before, 0), kv.CodeConflict)
+	commit := hlc.New(w.wall+200, 0) // ahead of all clocks
+	if resp := refresh(w.nodes[3], written, commit); resp.Code != kv.CodeOK || resp.ChecksRefreshed() != 1 {
+		t.Errorf("got %+v", resp)
+	}
+	if w.loads() != 0 {
+		t.Errorf("%d replicas were loaded", w.loads())
+	}
+
+	// A replica that has missed a write keeps its mark, but cannot vouch for the old value.
+	leader, behind := w.wakeWithout(2)
+	if version := leader.put("k", "new"); version <= commit {
+		t.Errorf("a write at %v follows a refresh at %v", version, commit)
+	}
+	if resp := refresh(behind, written, commit); resp.Code == kv.CodeOK {
+		t.Error("an obsolete mark has validated a read")
 	}
 }

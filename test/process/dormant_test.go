@@ -1,6 +1,7 @@
 package process
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -144,6 +145,9 @@ func TestReadsWatchesAndBackupsLoadNoDormantRange(t *testing.T) {
 	next := s.watchAll()
 	s.wantValues(all("first"))
 	wantWords(t, s.wantCode(0, "kv", "get", string(s.keys[3])), "first")
+	if err := s.client.Txn(t.Context(), s.readAll); err != nil {
+		t.Fatal(err)
+	}
 	wantWords(t, s.wantCode(0, "kv", "export", "--out", "-"), string(s.keys[7]))
 	wantWords(t, s.wantCode(0, "ranges", "show", "r2"), "dormant")
 	s.wantCode(0, "health", "--rollout", "--wait", wait.Timeout.String())
@@ -168,6 +172,16 @@ func TestReadsWatchesAndBackupsLoadNoDormantRange(t *testing.T) {
 	b.stopAgent(agent)
 	b.mustRestore(moments...)
 	expectOneTimeline(t, agent)
+}
+
+// readAll reads the first half of the keys by name, and the others with a scan.
+func (s *sleepy) readAll(tx *client.Tx) error {
+	half := len(s.keys) / 2
+	_, err := tx.GetAll(s.keys[:half]...)
+	for _, scanErr := range tx.Scan(s.keys[half], nil) {
+		err = cmp.Or(err, scanErr)
+	}
+	return err
 }
 
 func (s *sleepy) awaitRollout(p *process) {
