@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -41,17 +42,32 @@ const electionWait = time.Second
 // falls behind would load ever more, until all its elections timed out and were repeated.
 const maxWaking = 512
 
+// maxElectionTime is how long a replica counts toward maxWaking, so that ranges which cannot elect
+// a leader do not block the others.
+const maxElectionTime = 10 * time.Second
+
+// Elections can also succeed while a slow follower keeps their ranges from sleeping again. A node
+// that exceeds its limit by half, and by at least minOverflow, therefore loads only throttledLoads
+// replicas per maintenance step for requests. That is not zero, because the cause may last.
+const (
+	minOverflow    = 4096
+	throttledLoads = 64
+)
+
 // dormancy is a node's state for dormant replicas.
 type dormancy struct {
 	marks *dormant.Set
 	step  atomic.Uint32 // counts the calls of MaintainDormancy; it is the clock of Replica.touch
 
 	loads, unloads, reads atomic.Uint64
-	electing              atomic.Int64 // the replicas with sleeper.waking
+	electing              atomic.Int64 // the replicas with sleeper.electing
+	throttled             atomic.Int64 // this step's requests, if the node is far above its limit
 
 	mu     sync.Mutex
 	waking []waking // in the order of loading
 
+	// Owned by MaintainDormancy.
+	slow  []waking // those that are still electing after electionWait
 	limit limiter
 	early earlyGC
 }
@@ -69,9 +85,12 @@ type sleeper struct {
 	// read. It is immutable.
 	mark *dormant.Entry
 
-	waking atomic.Bool // it has been loaded, and has not known a leader since
-	mu     sync.Mutex
-	held   []func()
+	// A replica that has been loaded is both until it knows a leader. electionWait ends the first,
+	// and maxElectionTime the second.
+	waking, electing atomic.Bool
+
+	mu   sync.Mutex
+	held []func()
 }
 
 func (t *Table) openMarks() {
@@ -164,6 +183,7 @@ func (t *Table) loadMark(e *dormant.Entry, campaign bool) error {
 	}
 	r := t.fromStore(h.Range, rs)
 	r.sleeper.waking.Store(true)
+	r.sleeper.electing.Store(true)
 	r.sleeper.gcDue.Store(h.GCDue)
 	config := r.groupConfig(campaign)
 	config.Dormant = true
@@ -227,6 +247,10 @@ func (t *Table) loadForRequest(e *dormant.Entry) (*Replica, *kv.Response) {
 	if t.spareElections() <= 0 {
 		return nil, overLimit("too many dormant ranges on this node are electing a leader")
 	}
+	if limit := t.maxLoaded(); t.loadedCount()-limit > max(limit/2, minOverflow) &&
+		t.dormancy.throttled.Add(1) > throttledLoads {
+		return nil, overLimit("this node has far more replicas in memory than --max-loaded-replicas")
+	}
 	r := t.replica(e.Mark.Header().Range)
 	if r == nil {
 		return nil, unavailable("cannot load the range on this node")
@@ -269,8 +293,20 @@ func (t *Table) whenAwake(id ids.RangeID, f func(*Replica)) {
 	}
 }
 
-// endWaking releases what awaitLeader holds, and reports whether the replica was waking.
+// endWaking ends a replica's wait for its election, and reports whether it was waking.
 func (r *Replica) endWaking() bool {
+	r.endElecting()
+	return r.releaseHeld()
+}
+
+func (r *Replica) endElecting() {
+	if z := &r.sleeper; z.electing.Load() && z.electing.Swap(false) {
+		r.table.dormancy.electing.Add(-1)
+	}
+}
+
+// releaseHeld releases what awaitLeader holds, and reports whether the replica was waking.
+func (r *Replica) releaseHeld() bool {
 	z := &r.sleeper
 	if !z.waking.Load() {
 		return false
@@ -279,9 +315,6 @@ func (r *Replica) endWaking() bool {
 	was, held := z.waking.Swap(false), z.held
 	z.held = nil
 	z.mu.Unlock()
-	if was {
-		r.table.dormancy.electing.Add(-1)
-	}
 	if len(held) > 0 {
 		r.table.cfg.Execute(func() {
 			for _, f := range held {
@@ -295,8 +328,8 @@ func (r *Replica) endWaking() bool {
 // endElectionWaits gives up on the elections that take too long. The driver must learn of them,
 // because it still counts on the marks.
 func (t *Table) endElectionWaits() {
-	z := &t.dormancy
-	before := t.cfg.Physical.Monotonic() - electionWait - 4*t.cfg.RoundTrip()
+	z, now := &t.dormancy, t.cfg.Physical.Monotonic()
+	before := now - electionWait - 4*t.cfg.RoundTrip()
 	z.mu.Lock()
 	n := 0
 	for n < len(z.waking) && z.waking[n].since <= before {
@@ -306,10 +339,28 @@ func (t *Table) endElectionWaits() {
 	z.waking = append([]waking(nil), z.waking[n:]...)
 	z.mu.Unlock()
 	for _, w := range late {
-		if w.r.endWaking() {
+		if w.r.releaseHeld() {
 			w.r.onWorker(w.r.reportUnmarked)
+			z.slow = append(z.slow, w)
 		}
 	}
+	// An election that is merely slow still counts, since that is how an overload shows.
+	z.slow = slices.DeleteFunc(z.slow, func(w waking) bool {
+		if now-w.since > maxElectionTime || !t.hasLiveMajority(w.r.descriptor()) {
+			w.r.endElecting()
+		}
+		return !w.r.sleeper.electing.Load()
+	})
+}
+
+func (t *Table) hasLiveMajority(d *metapb.RangeDescriptor) bool {
+	live := 0
+	for _, p := range d.GetReplicas() {
+		if n := ids.NodeID(p.GetNodeId()); n == t.cfg.Node || t.host.IsLive(n) {
+			live++
+		}
+	}
+	return 2*live > len(d.GetReplicas())
 }
 
 // reportUnmarked runs on the Raft worker, so that it cannot overtake the report of a later mark.
@@ -323,6 +374,7 @@ func (r *Replica) reportUnmarked() {
 // the simulator does so more often. Calls must not overlap with each other.
 func (t *Table) MaintainDormancy() {
 	t.dormancy.step.Add(1)
+	t.dormancy.throttled.Store(0)
 	t.endElectionWaits()
 	t.dormancy.marks.Advance()
 	t.wakeDue()

@@ -3,12 +3,14 @@ package ranges
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"testing"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/fullness"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/recovery"
+	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -138,5 +140,58 @@ func TestThePlannerRefusesARangeThatHasAQuorumButNoLeader(t *testing.T) {
 				t.Errorf("it recovers %v, and halts %v", plan.Recover, recovery.Abandoned(plan, r, copies))
 			}
 		})
+	}
+}
+
+// A slow election must keep its place, or an overloaded node would begin ever more of them.
+func TestASlowElectionCountsOnlyWhileItCanSucceed(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		crashed []ids.NodeID
+		counted int
+	}{
+		"with a live majority": {nil, 1},
+		"without one":          {[]ids.NodeID{2, 3}, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			w := withLimits(t, nil)
+			w.sleep(2)
+			w.drop = func(_, _ ids.NodeID, m *multiraft.Message) bool { return m.Range == 2 }
+			for _, id := range c.crashed {
+				w.nodes[id].crash()
+			}
+			table := w.nodes[1].table
+			table.replica(2)
+			if w.live(4); maxWaking-table.spareElections() != c.counted {
+				t.Errorf("%d elections count", maxWaking-table.spareElections())
+			}
+			if w.live(int(maxElectionTime / time.Second)); table.spareElections() != maxWaking {
+				t.Error("an election that never ends still counts")
+			}
+		})
+	}
+}
+
+func TestANodeFarAboveItsLimitLoadsFewReplicasPerStep(t *testing.T) {
+	t.Parallel()
+	w := withLimits(t, nil)
+	w.sleep(2)
+	table := w.nodes[1].table
+	_, e := table.peekID(2)
+	for i := range minOverflow { // stand-ins for replicas that cannot sleep
+		table.mu.byID[ids.RangeID(1000+i)] = table.loaded(1)
+	}
+	defer maps.DeleteFunc(table.mu.byID, func(id ids.RangeID, _ *Replica) bool { return id >= 1000 })
+	for range 2 {
+		admitted := 0
+		for range 2 * throttledLoads {
+			if r, _ := table.loadForRequest(e); r != nil {
+				admitted++
+			}
+		}
+		if table.MaintainDormancy(); admitted != throttledLoads {
+			t.Errorf("%d requests were admitted in one step", admitted)
+		}
 	}
 }

@@ -27,7 +27,7 @@ const (
 	// loaded the range finish its work, whatever the limit.
 	minIdleSteps = 2
 	// maxUnloadsPerStep is several times the rate at which a node can load replicas.
-	maxUnloadsPerStep = 8192
+	maxUnloadsPerStep = 4096
 	// pressureWindow is the period over which loads are counted. A range that is loaded within that
 	// time of its unloading belongs to the working set.
 	pressureWindow = time.Minute
@@ -38,6 +38,7 @@ const (
 // limiter holds the state of the limit on loaded replicas.
 type limiter struct {
 	loads, early atomic.Uint64 // in this window
+	offers       atomic.Int64  // those that wait for a Raft worker
 
 	// Owned by MaintainDormancy.
 	candidates []candidate // the least recently used replicas, oldest first
@@ -109,6 +110,9 @@ func (t *Table) unloadExcess() {
 		t.cfg.WantVersion(version.Dormancy)
 		return
 	}
+	if l.offers.Load() > 0 {
+		return // more would only delay the workers further
+	}
 	step, hurry := t.dormancy.step.Load(), excess > limit
 	for left, sorted := min(excess, maxUnloadsPerStep), false; left > 0; {
 		if len(l.candidates) == 0 && !sorted {
@@ -120,8 +124,11 @@ func (t *Table) unloadExcess() {
 		c := l.candidates[0]
 		l.candidates[0], l.candidates = candidate{}, l.candidates[1:]
 		if c.r.sleeper.usedAt.Load() == c.usedAt && !c.r.state.Load().destroyed {
-			// After a full inbox, a later step picks the replica again.
-			_ = c.r.enqueue(multiraft.TaskFunc(func() { c.offer(hurry) }), 0)
+			l.offers.Add(1)
+			offer := func() { c.offer(hurry); l.offers.Add(-1) }
+			if c.r.enqueue(multiraft.TaskFunc(offer), 0) != nil {
+				l.offers.Add(-1) // a later step picks the replica again
+			}
 			left--
 		}
 	}
