@@ -67,6 +67,9 @@ func (n *node) resizeCaches(ctx context.Context) error {
 			n.store.ResizeEntryCache(sizes.EntryCacheBytes)
 			y = cacheYield{cache: min(sizes.CacheBytes, n.cfg.CacheBytes), cycle: y.cycle}
 		}
+		if n.cfg.OnDormant != nil {
+			n.cfg.OnDormant(int(n.table.Dormancy().GetDormant()))
+		}
 		metrics.Read(s)
 		live := int64(s[2].Value.Uint64() + s[3].Value.Uint64())
 		y.update(int64(s[0].Value.Uint64()), s[1].Value.Uint64(), live)

@@ -114,6 +114,8 @@ type Config struct {
 	// MaxLoadedReplicas is how many replicas stay in memory before idle ranges sleep. A negative
 	// value means no limit.
 	MaxLoadedReplicas int
+	// OnDormant, if set, is called periodically with the number of dormant replicas.
+	OnDormant func(replicas int)
 	// EntryCacheBytes is the size of the Raft entry cache, and MemTableBytes that of a memtable.
 	EntryCacheBytes int64
 	MemTableBytes   int64

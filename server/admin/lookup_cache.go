@@ -17,6 +17,9 @@ import (
 const (
 	// lookupCacheBytes limits a node's lookup cache. It holds about 300,000 ranges with short keys.
 	lookupCacheBytes = 64 << 20
+	// A reply with more than maxPointLookup ranges is for a scan or a watch. Those fill only half
+	// of the cache, so that one pass over a large cluster does not replace all its entries.
+	maxPointLookup = 256
 	// cachedRangeOverhead is the memory of a cached range besides its encoded descriptor and start.
 	cachedRangeOverhead = 128
 	// cachedRouteAge is how long an entry is served in preference to a query of the driver.
@@ -62,6 +65,9 @@ func (c *lookupCache) add(reply *adminpb.LookupReply, now time.Time) {
 		}
 		for at, old, ok := c.before(r.end); ok && old.end > start; at, old, ok = c.before(r.end) {
 			c.remove(at)
+		}
+		if len(reply.GetRanges()) > maxPointLookup && c.bytes > lookupCacheBytes/2 {
+			continue
 		}
 		for c.bytes += r.size(start); c.bytes > lookupCacheBytes; {
 			at, _, _ := c.byStart.GetAt(rand.IntN(c.byStart.Len()))

@@ -67,3 +67,17 @@ func TestLookupCacheIsBounded(t *testing.T) {
 		t.Errorf("%d ranges are cached", n)
 	}
 }
+
+func TestAScanDoesNotEmptyTheLookupCache(t *testing.T) {
+	t.Parallel()
+	var c lookupCache
+	c.add(replyOf("a", "b"), time.Unix(1, 0))
+	var bounds []string
+	for i := range 2 * maxPointLookup {
+		bounds = append(bounds, fmt.Sprintf("b%04d%s", i, strings.Repeat("k", 60_000)))
+	}
+	c.add(replyOf(bounds...), time.Unix(1, 0))
+	if _, kept := c.byStart.Get("a"); !kept || c.bytes > lookupCacheBytes*2/3 {
+		t.Errorf("the cache has %d bytes; it has kept the first range: %v", c.bytes, kept)
+	}
+}

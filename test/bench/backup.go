@@ -55,8 +55,9 @@ func backupParts() map[string]func(*bench) {
 func (o *options) setParts(list string) error {
 	o.parts = split(list)
 	for _, name := range o.parts {
-		if backupParts()[name] == nil && name != "requests" && name != "neighbors" {
-			return fmt.Errorf("%q is not base, throughput, recovery, idle, requests or neighbors", name)
+		others := []string{"requests", "neighbors", "failures", "random"}
+		if backupParts()[name] == nil && !slices.Contains(others, name) {
+			return fmt.Errorf("%q is not base, throughput, recovery, idle, %s", name, strings.Join(others, ", "))
 		}
 	}
 	return nil

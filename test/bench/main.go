@@ -77,7 +77,7 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
-	f.Func("parts", "`list` of measurements; backup: base, throughput, recovery, idle; fairness: requests, neighbors", o.setParts)
+	f.Func("parts", "`list` of measurements; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: idle, failures, random", o.setParts)
 	f.Func("protocols", "against, fairness, overload: `list` of protocols: etcd, flotilla; against, overload: also api; against: also api-json", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {

@@ -19,10 +19,10 @@ import (
 )
 
 const (
-	// The load of the million section: puts per second on the used ranges, on the dormant ones
-	// during a failure, and on all ranges in the last step.
-	usedRanges, usedRate    = 100, 1000
-	dormantRate, randomRate = 20, 500
+	// The load of the million section: puts per second on the used ranges, and on the dormant ones
+	// during a failure.
+	usedRanges, usedRate = 100, 1000
+	dormantRate          = 20
 	// millionStepLimit is how long any step may take.
 	millionStepLimit = 10 * time.Minute
 	// Go collects garbage at least this often, which is part of the cost of a large idle heap.
@@ -40,13 +40,14 @@ type million struct {
 	driver  *testcluster.Node
 }
 
-// millionSection measures the cost of stored ranges, with a backup running. -duration is the length
-// of the random puts.
+// millionSection measures the cost of stored ranges, with a backup running. -duration and -rate are
+// those of the random puts.
 func millionSection(b *bench) {
 	ranges := cmp.Or(b.ranges, 1_000_000)
 	m := &million{keys: loadtest.SplitKeys("user", ranges+1)}
-	// The block cache would take as much as it is given, whatever the number of ranges.
-	flags := append(fixedRanges(), "--cache-size=64MiB")
+	// The block cache and the loaded replicas would take as much as they are given, whatever the
+	// number of ranges.
+	flags := append(fixedRanges(), "--cache-size=64MiB", "--max-loaded-replicas=10000")
 	m.store = b.newFlotilla(b.bin, "flotilla", flags...).withMemory(b.nodeMemory())
 	m.fabricate()
 	m.results = b.table(fmt.Sprintf("%s ranges with one key each, and a backup; one run.", count(ranges)),
@@ -63,14 +64,20 @@ func millionSection(b *bench) {
 	m.timed("the first base backup, s", func() {
 		m.until("a base backup", func() bool { return agent.logged("base backup is complete") > 0 })
 	})
-	m.measureIdle()
+	if slices.Contains(b.parts, "idle") {
+		m.measureIdle()
+	}
 	used := m.startPuts(usedRate, m.usedKeys())
-	b.sleep(min(b.duration, forcedGCEvery/4))
+	b.sleep(min(b.duration, forcedGCEvery) / 4)
 	m.memoryRows("with the load")
-	m.measureScan()
-	m.measureFailures(used)
+	m.measureScan() // it also fills the client's range cache
+	if slices.Contains(b.parts, "failures") {
+		m.measureFailures(used)
+	}
 	used.stop()
-	m.measureRandomPuts()
+	if slices.Contains(b.parts, "random") {
+		m.measureRandomPuts()
+	}
 	m.results.row("the backup agent: peak resident MiB", count(agent.peakMiB()))
 	if agent.logged("the watch has ended") > 0 {
 		b.Errorf("the backup has fallen behind")
@@ -163,7 +170,7 @@ func (m *million) measureScan() {
 	before, rows := m.counter(loadsMetric), 0
 	defer m.profile("scan", 0, 10*time.Second)()
 	m.timed("a scan of all keys, s", func() {
-		for _, err := range m.Open().Scan(m.b.ctx, nil, nil) {
+		for _, err := range m.client.Scan(m.b.ctx, nil, nil) {
 			m.b.must(err)
 			rows++
 		}
@@ -218,7 +225,7 @@ func (m *million) longest(r loadResult) string {
 
 func (m *million) measureRandomPuts() {
 	const samples = 4
-	random := m.startPuts(randomRate, m.keys)
+	random := m.startPuts(m.b.rate, m.keys)
 	defer random.stop()
 	for i := 1; i <= samples; i++ {
 		profiled := m.profile("random", 0, min(m.b.duration/samples, 20*time.Second))
@@ -228,7 +235,7 @@ func (m *million) measureRandomPuts() {
 	}
 	r := random.take()
 	m.results.row("random puts: per second; p50, p99 and longest wait in ms; errors",
-		fmt.Sprintf("%d; %s, %s, %s; %d", randomRate, number(r.quantile(0.5)), number(r.quantile(0.99)),
+		fmt.Sprintf("%d; %s, %s, %s; %d", m.b.rate, number(r.quantile(0.5)), number(r.quantile(0.99)),
 			m.longest(r), len(r.errors)))
 }
 

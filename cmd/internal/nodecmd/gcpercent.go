@@ -6,30 +6,62 @@ import (
 	"time"
 )
 
-// The replicas created at startup are long-lived, but their allocations are interleaved with
-// temporary ones. Freeing the temporary objects fragments the heap: with 50,000 replicas, each
-// replica wastes 3.4 KB on top of its 4.2 KB of live data. Collecting more often reduces the waste,
-// but takes a tenth of a busy node's CPU time.
+// A node collects garbage more often in two situations, which takes a tenth of its CPU time if it
+// is busy:
+//
+//   - The replicas created at startup are long-lived, but their allocations are interleaved with
+//     temporary ones. Freeing the temporary objects fragments the heap: with 50,000 replicas, each
+//     replica wastes 3.4 KB on top of its 4.2 KB of live data.
+//   - The marks of dormant replicas, and the driver's records of them, produce no garbage. Yet the
+//     usual GOGC would reserve as much memory again for them.
 const (
-	// startPercent is the GOGC value used until the process has run for startTime.
-	startPercent = 40
-	startTime    = time.Minute
+	// The GOGC values in those situations.
+	startPercent, crowdedPercent = 40, 30
+
+	startTime = time.Minute
 	// A node with fewer than manyReplicas has little to waste, and restores GOGC once it is ready.
 	manyReplicas = 2000
+	// manyDormant replicas take about as much memory as an idle node's memtables.
+	manyDormant = 500_000
 )
 
-// lowerGCPercent lowers GOGC temporarily during startup. Call the result with the number of
-// replicas when the node is ready.
-func lowerGCPercent() (ready func(replicas int)) {
-	usual := debug.SetGCPercent(startPercent)
-	restore := sync.OnceFunc(func() { debug.SetGCPercent(usual) })
-	if usual < startPercent { // already lower, or off
-		restore()
+// gcPolicy sets GOGC. It is safe for concurrent use.
+type gcPolicy struct {
+	mu               sync.Mutex
+	usual, current   int
+	started, crowded bool
+}
+
+// lowerGCPercent lowers GOGC until the node has started.
+func lowerGCPercent() *gcPolicy {
+	p := &gcPolicy{usual: debug.SetGCPercent(startPercent), current: startPercent}
+	p.update(func() {})
+	time.AfterFunc(startTime, func() { p.update(func() { p.started = true }) })
+	return p
+}
+
+// ready takes the number of replicas with which the node has become ready.
+func (p *gcPolicy) ready(replicas int) {
+	p.update(func() { p.started = p.started || replicas < manyReplicas })
+}
+
+// noteDormant takes the current number of dormant replicas.
+func (p *gcPolicy) noteDormant(replicas int) {
+	p.update(func() { p.crowded = replicas >= manyDormant })
+}
+
+func (p *gcPolicy) update(change func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	change()
+	percent := p.usual // it may be lower than both, or off
+	if p.crowded {
+		percent = min(percent, crowdedPercent)
+	} else if !p.started {
+		percent = min(percent, startPercent)
 	}
-	time.AfterFunc(startTime, restore)
-	return func(replicas int) {
-		if replicas < manyReplicas {
-			restore()
-		}
+	if percent != p.current { // setting it stops the world
+		p.current = percent
+		debug.SetGCPercent(percent)
 	}
 }

@@ -9,13 +9,19 @@ import (
 func TestOnlyANodeWithManyReplicasKeepsCollectingOften(t *testing.T) {
 	const usual = 100
 	defer debug.SetGCPercent(debug.SetGCPercent(usual))
-	ready := lowerGCPercent()
-	ready(manyReplicas)
-	if got := debug.SetGCPercent(startPercent); got != startPercent {
-		t.Errorf("GOGC is %d with many replicas", got)
+	p := lowerGCPercent()
+	want := func(when string, percent int) {
+		t.Helper()
+		if got := debug.SetGCPercent(percent); got != percent {
+			t.Errorf("GOGC is %d with %s", got, when)
+		}
 	}
-	ready(manyReplicas - 1)
-	if got := debug.SetGCPercent(usual); got != usual {
-		t.Errorf("GOGC is %d with few replicas", got)
-	}
+	p.ready(manyReplicas)
+	want("many replicas", startPercent)
+	p.ready(manyReplicas - 1)
+	want("few replicas", usual)
+	p.noteDormant(manyDormant)
+	want("many dormant replicas", crowdedPercent)
+	p.noteDormant(manyDormant - 1)
+	want("fewer dormant replicas", usual)
 }
