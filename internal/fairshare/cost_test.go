@@ -1,6 +1,9 @@
 package fairshare
 
-import "testing"
+import (
+	"strconv"
+	"testing"
+)
 
 func TestADebtIsRepaidFromLaterRounds(t *testing.T) {
 	withRig(t, func(r *rig) {
@@ -37,7 +40,7 @@ func TestRoundsThatRepayADebtDoNotEnlargeTheQuantum(t *testing.T) {
 		r.send(r.t.Context(), busy, 0, 1)
 		r.expectRound(slow)
 		for range 8 {
-			r.expectRound(0)
+			r.expectRound(idleRound)
 		}
 		if r.quantum != minQuantum {
 			t.Errorf("the quantum is %d", r.quantum)
@@ -67,4 +70,32 @@ func TestATenantAloneHasNoDebtAndWholePages(t *testing.T) {
 			t.Error("the tenant is alone, but its pages are short")
 		}
 	})
+}
+
+func TestAnIdleNodeSkipsTheRoundsThatOnlyRepayDebts(t *testing.T) {
+	withRig(t, func(r *rig) {
+		third := Tenant{Keyspace: "third"}
+		r.saturate()
+		r.Charge(busy, 10*minQuantum)
+		r.Charge(third, 20*minQuantum)
+		r.send(r.t.Context(), busy, 0, 1)
+		r.send(r.t.Context(), third, 1, 1)
+		r.expectRound(0, span(0, 1)) // the larger debt still waits for the smaller
+		r.expectRound(slow)
+		r.expectRound(0, span(1, 1))
+	})
+}
+
+func TestALoneScanHasLongerPagesThanSeveral(t *testing.T) {
+	for waiting, want := range map[int]int{1: lonePageBytes, 2: congestedPageBytes} {
+		t.Run(strconv.Itoa(waiting), func(t *testing.T) {
+			withRig(t, func(r *rig) {
+				r.saturate()
+				r.Charge(busy, 1)
+				r.send(r.t.Context(), busy, 0, waiting)
+				r.round(slow)
+				r.expectPage(busy, want)
+			})
+		})
+	}
 }

@@ -24,16 +24,17 @@
 // # Cost
 //
 // A request counts as one when it starts. What it has moved and visited is known only at its end,
-// and is then charged as a debt, which later quanta repay (cost.go). Rounds pass quickly while a
-// core is idle, so a debt delays its tenant only on a saturated node. A debt alone would let a
+// and is then charged as a debt, which later quanta repay (cost.go). An idle node skips the rounds
+// that only repay debts, so a debt delays its tenant only on a busy one. A debt alone would let a
 // whole quantum of scans start together, so a round also starts only as many requests as the
 // tenant's recent ones would fit. Rounds that only repay a debt are short, and must not enlarge the
 // quantum.
 //
 // # Pages
 //
-// While costly requests make rounds too long, the pages of scans are cut short (page.go). The
-// public API keeps the size of its responses, and waits for a turn after each part of a scan.
+// While costly requests make rounds too long, the pages of scans are cut short (page.go), less
+// so if only one request waits. The public API keeps the size of its responses, and waits for a
+// turn after each part of a scan.
 //
 // A distant client reads one page per round trip, so short pages would hold it far below its share.
 // A tenant therefore earns credit for a longer page while none of its scans waits or runs. A busy

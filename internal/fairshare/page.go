@@ -7,6 +7,9 @@ const (
 	// congestedPageBytes is the size at which a scan's page ends while the node is congested, if
 	// its tenant has no credit. It takes about one round to read and send.
 	congestedPageBytes = 128 << 10
+	// lonePageBytes replaces it while only one request waits at a time. Others then wait for one
+	// page at most, and a list of the default length is not cut.
+	lonePageBytes = 4 * congestedPageBytes
 	// congestedFor is how long a node counts as congested after a costly round that took too long.
 	congestedFor = time.Second
 	// creditEvery is how long a tenant must be away to earn congestedPageBytes. It is twice the
@@ -20,6 +23,21 @@ const (
 type pageCredit struct {
 	bytes int
 	seen  time.Duration // creditClock when a scan last arrived, started or was charged
+}
+
+// noteCostlyRound shortens the pages after a round that costly requests have made too long.
+func (s *Scheduler) noteCostlyRound(now time.Duration) {
+	s.slowUntil = now + congestedFor
+	wanted := 0
+	for _, sh := range s.shares {
+		for _, q := range sh.queues {
+			// One waiter may stand for a stream's whole backlog.
+			wanted += len(q.waiters) - 1 + q.waiters[0].want
+		}
+	}
+	if wanted > 1 {
+		s.congestedUntil = s.slowUntil
+	}
 }
 
 // creditClock is a clock on which no round takes longer than targetRound. A client with a short
@@ -74,11 +92,14 @@ func (s *Scheduler) PageBytes(t Tenant, wanted int) int {
 	now := s.now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c, limit := s.credits[t.creditKey()], congestedPageBytes
+	c, limit := s.credits[t.creditKey()], lonePageBytes
+	if now < s.congestedUntil {
+		limit = congestedPageBytes
+	}
 	if c != nil {
 		limit = max(limit, c.bytes)
 	}
-	if now < min(s.sharedUntil, s.congestedUntil) {
+	if now < min(s.sharedUntil, s.slowUntil) {
 		wanted = min(wanted, limit)
 	}
 	if c != nil {

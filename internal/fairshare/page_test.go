@@ -11,8 +11,8 @@ const wholePage = 4 << 20
 func (r *rig) congest() {
 	r.saturate()
 	r.Charge(busy, 1)
-	r.send(r.t.Context(), busy, 0, 1)
-	r.expectRound(slow, span(0, 1))
+	r.send(r.t.Context(), busy, 0, 2)
+	r.expectRound(slow, span(0, 2))
 }
 
 // expectPage starts a scan at once.

@@ -160,7 +160,7 @@ func TestACongestedNodeGivesALongerPageToAClientThatWasAway(t *testing.T) {
 	scheduler.Charge(busy, 1)
 	slowRounds.Store(true)
 	go func() { _ = scheduler.Run(t.Context()) }()
-	if _, err := scheduler.Wait(t.Context(), busy, 1); err != nil {
+	if _, err := scheduler.Wait(t.Context(), busy, 2); err != nil {
 		t.Fatal(err)
 	}
 	slowRounds.Store(false)
