@@ -15,6 +15,7 @@ func init() {
 	clienthook.Raw = func(c any) clienthook.RawClient { return rawClient{c.(*Client)} }
 	clienthook.Failure = failure
 	clienthook.ScanBytes = func(n int) any { return scanOption(func(s *scan) { s.wanted = n }) }
+	clienthook.ValidatedScan = scanOption(func(s *scan) { s.ahead.Validated = true })
 	clienthook.ProbeSession = func(ctx context.Context, s any) { s.(*Session).probe(ctx) }
 	clienthook.SessionDependent = func(s any) (<-chan struct{}, func()) {
 		return s.(*Session).newDependent()

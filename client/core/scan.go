@@ -58,7 +58,8 @@ type round struct {
 // scanned handles the response to a scan's only request, and normally returns that page.
 func (c *Core) scanned(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
 	op := l.op
-	if op.fixed == 0 && uint32(len(r.Rows)) < l.req.Limit && op.clipped(a.key, a.end) {
+	keep := l.req.Ahead.Validated && r.More // the next page may reach the limit in the same range
+	if op.fixed == 0 && uint32(len(r.Rows)) < l.req.Limit && op.clipped(a.key, a.end) && !keep {
 		// The first range alone did not reach the limit, and its timestamp is not valid for the
 		// other ranges.
 		if !r.More {

@@ -160,6 +160,19 @@ func TestAScanReadsManyRangesInFewRoundTrips(t *testing.T) {
 	})
 }
 
+func TestAValidatedScanReadsAShortenedFirstPageOnce(t *testing.T) {
+	t.Parallel()
+	inBothDirections(t, func(t *testing.T, r kv.Request, ordered func([]string) []string) {
+		const limit, pageRows = 30, 10
+		w := newSpanWorld(t, 1, 2, 100, 1)
+		w.cluster.PageRows, r.Limit, r.Ahead.Validated = pageRows, limit, true
+		keys, _ := w.scan(r, limit)
+		if w.scans != limit/pageRows || !slices.Equal(keys, ordered(w.keys)[:limit]) {
+			t.Errorf("%d requests for the keys %q", w.scans, keys)
+		}
+	})
+}
+
 func TestAScanThatStopsEarlyFetchesABoundedMultiple(t *testing.T) {
 	t.Parallel()
 	inBothDirections(t, func(t *testing.T, r kv.Request, ordered func([]string) []string) {

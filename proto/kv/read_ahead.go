@@ -7,6 +7,9 @@ type ReadAhead struct {
 	KiB    uint16 // the bytes that it may fetch, beyond those of a first page
 	Ranges uint8  // the ranges that it may read, beyond the first
 	Within bool   // the page begins within a range that did not fit into the last one
+	// Validated is set if the caller validates whatever it reads beyond the first range, so that
+	// the timestamp of that range's leader may serve for the whole scan.
+	Validated bool
 }
 
 // firstPageBytes is small because a loop may leave a scan at any row.
