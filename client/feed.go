@@ -136,7 +136,7 @@ func (f *feed) session() error {
 	return f.transmit(ctx, s, first[len(early):])
 }
 
-func (f *feed) transmit(ctx context.Context, stream grpc.ClientStream, q []kv.Request) error {
+func (f *feed) transmit(ctx context.Context, stream *nodeStream, q []kv.Request) error {
 	for {
 		for len(q) > 0 {
 			n := frameLen(q)

@@ -110,6 +110,9 @@ type Core struct {
 	delivering bool
 }
 
+// Attempts returns the number of requests that await a node's response.
+func (c *Core) Attempts() int { return len(c.attempts) }
+
 // finishedCall is a response that the core delivers at the end of the step, when its state is
 // consistent.
 type finishedCall struct {

@@ -7,10 +7,10 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// Pooled buffer sizes are powers of two. Smaller buffers are cheaper to allocate than to pool, and
-// larger ones are too rare to keep.
+// Pooled buffer sizes are powers of two. gRPC does not return smaller buffers to their pool, which
+// Backlog relies on, and larger ones are too rare to keep.
 const (
-	minBufferBits = 10
+	minBufferBits = 11
 	maxBufferBits = 23
 )
 
