@@ -52,6 +52,13 @@ const (
 	// append, and puts the commit index in one append per crowdedCommitTicks.
 	crowdedSteadyTicks = 3
 	crowdedCommitTicks = 5
+	// If the followers may lag (rest.go), it sends the commit index once per owedTicks, and so at
+	// most twice that long after a commit. That interval shrinks to crowdedCommitTicks as the
+	// worker's leaders append more than maxOwedBytes in it.
+	owedTicks    = 50
+	maxOwedBytes = 4 << 20
+	// earlyWakesPerTick bounds the resting leaders that a worker wakes before they are due.
+	earlyWakesPerTick = 256
 	// maxTransitTicks is how long an append may count as slow rather than lost (transit.go).
 	maxTransitTicks = 2 * electionTicks
 )

@@ -67,6 +67,7 @@
 //	lease_follower.go   follower side: the bound leader and refused votes (R2, R6, R7)
 //	quiesce.go          which groups are ticked; quiescent groups are on no list
 //	steady.go           which heartbeats and commit indexes a busy leader omits
+//	rest.go             when a busy leader stops ticking before its followers know of a commit
 //	transit.go          whether an append is slow or lost
 //	elect.go            which replica campaigns, and when
 //	elect_term.go       randomized terms

@@ -45,6 +45,7 @@ type cluster struct {
 	dead      map[ids.ReplicaID]bool        // permanently removed, as known to all nodes
 	gone      map[ids.RangeID]ids.ReplicaID // lower IDs are removed, as known to all nodes
 	plain     func([]byte) bool             // GroupConfig.IsPlainWrite
+	mayLag    bool                          // GroupConfig.MayLag
 	isBarrier func([]byte) bool             // GroupConfig.IsBarrier
 }
 
@@ -264,7 +265,7 @@ func (n *node) addGroup(gc GroupConfig) *machine {
 		n.onAdd(m)
 	}
 	gc.Machine, gc.OnCreate, gc.IsBarrier = m, func(g *Group) { m.g = g }, n.c.isBarrier
-	gc.IsPlainWrite = n.c.plain
+	gc.IsPlainWrite, gc.MayLag = n.c.plain, func() bool { return n.c.mayLag }
 	g, err := n.host.AddGroup(gc)
 	if err != nil {
 		n.c.t.Fatal(err)

@@ -54,7 +54,7 @@ func newLeaseChaos(t *testing.T, seed uint64) *leaseChaos {
 		deaf: map[link]bool{}, mute: map[link]bool{}, parked: map[*machine]bool{},
 		written: map[ids.RangeID]ids.Index{}, holder: map[ids.RangeID]ids.NodeID{},
 	}
-	c.began = c.now
+	c.began, c.mayLag = c.now, seed%2 == 0
 	c.cut = func(from, to ids.NodeID) bool { return c.deaf[link{from, to}] }
 	c.drop = func(from, to ids.NodeID, _ *Message) bool { return c.mute[link{from, to}] }
 	for _, r := range c.ranges {

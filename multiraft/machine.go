@@ -121,6 +121,9 @@ type GroupConfig struct {
 	// them to apply it. It must return false for a barrier entry. It is optional and runs on the
 	// worker. See backlog.go and steady.go.
 	IsPlainWrite func(payload []byte) bool
+	// MayLag reports whether followers may apply plain writes seconds later, because nothing reads
+	// from them. It is optional and runs on the worker. See rest.go.
+	MayLag func() bool
 	// Grows reports whether a payload adds more data than it removes. It is optional and runs on
 	// the worker while the disk is full. See budget.go.
 	Grows func(payload []byte) bool

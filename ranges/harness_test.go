@@ -22,6 +22,8 @@ import (
 // world is a single-goroutine cluster of real stores and hosts. Messages, disk syncs and jobs run
 // only when the test steps them.
 type world struct {
+	crowdedGroups int // multiraft.Config.CrowdedGroups, for nodes that start later
+
 	t      testing.TB
 	nodes  []*node // index is the node ID; 0 is nil
 	wire   []packet
@@ -194,16 +196,17 @@ func (n *node) open(create bool) {
 	}
 	n.host, err = multiraft.NewHost(multiraft.Config{
 		Node: n.id, Store: s, Clock: n.clock, Transport: n, Workers: 2,
-		Logger:       cfg.Logger,
-		Background:   func(job func()) { n.jobs = append(n.jobs, job) },
-		Gone:         n.table.Gone,
-		OnGone:       n.table.OnGone,
-		OnHalted:     n.table.OnHalted,
-		OnDivergence: n.table.OnDivergence,
-		OnCandidate:  n.table.OnCandidate,
-		LoadDormant:  n.table.LoadDormant,
-		Support:      n.support,
-		Nodes:        n.w.ids,
+		Logger:        cfg.Logger,
+		Background:    func(job func()) { n.jobs = append(n.jobs, job) },
+		Gone:          n.table.Gone,
+		OnGone:        n.table.OnGone,
+		OnHalted:      n.table.OnHalted,
+		OnDivergence:  n.table.OnDivergence,
+		OnCandidate:   n.table.OnCandidate,
+		LoadDormant:   n.table.LoadDormant,
+		Support:       n.support,
+		Nodes:         n.w.ids,
+		CrowdedGroups: n.w.crowdedGroups,
 	})
 	must(t, err)
 	n.down = false

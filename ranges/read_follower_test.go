@@ -81,6 +81,36 @@ func TestFollowerReadClosesIdleRange(t *testing.T) {
 	}
 }
 
+func TestOnlyFollowersWithoutReadsLagOnACrowdedNode(t *testing.T) {
+	t.Parallel()
+	w := withLimits(t, nil)
+	w.crowdedGroups = -1 // always
+	for _, n := range w.nodes[1:] {
+		n.crash()
+		n.restart()
+	}
+	w.tick(100)
+	l, f := w.leader(2), w.followers(2)[0]
+	readsAfterASecond := func() (*kv.Request, kv.Code) {
+		get := getAsOf("k", l.put("k", "v"))
+		w.tick(10)
+		return get, f.do(get).Code
+	}
+	get, code := readsAfterASecond()
+	if code != kv.CodeNotLeader {
+		t.Fatalf("the follower does not lag: %v", code)
+	}
+	wantCode(t, l.do(get), kv.CodeOK) // as the client would
+	w.tick(1)
+	wantCode(t, f.do(get), kv.CodeOK)
+	if _, code := readsAfterASecond(); code != kv.CodeOK {
+		t.Errorf("the follower lags again: %v", code)
+	}
+	if w.leader(1).table.replica(1).mayLag() {
+		t.Error("the system range's followers may lag")
+	}
+}
+
 func TestFollowerRefusesReadsOfMissingData(t *testing.T) {
 	t.Parallel()
 	w := threeNodes(t, nil)
