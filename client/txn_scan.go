@@ -100,6 +100,7 @@ type mergedScan struct {
 	keysOnly bool
 	left     bool   // the loop ended before the end of the span
 	last     []byte // internal key of the last row
+	scratch  []byte // internal key of the current stored row
 }
 
 // seen returns the part of a span up to the last row.
@@ -162,7 +163,8 @@ func (m *mergedScan) run(s *scan, yield func(KeyValue, error) bool) {
 // row yields the buffered writes that precede a stored row, and then the row, unless the
 // transaction has overwritten it. It returns false if the loop has ended.
 func (m *mergedScan) row(row KeyValue, yield func(KeyValue, error) bool) bool {
-	k := kv.UserKey(nil, row.Key)
+	k := kv.UserKey(m.scratch[:0], row.Key)
+	m.scratch = k
 	for len(m.own) > 0 && m.before(m.own[0].Key, k) {
 		if !m.next(Result{}, yield) {
 			return false

@@ -1,6 +1,9 @@
 package kv
 
-import "strconv"
+import (
+	"slices"
+	"strconv"
+)
 
 // String returns the name used in logs and metrics, such as "code(99)" for an unknown code.
 func (c Code) String() string {
@@ -45,7 +48,9 @@ func (c Code) String() string {
 }
 
 // UserKey appends the internal key for a user key to dst and returns the extended slice.
-func UserKey(dst, key []byte) []byte { return append(append(dst, UserPrefix), key...) }
+func UserKey(dst, key []byte) []byte {
+	return append(append(slices.Grow(dst, 1+len(key)), UserPrefix), key...)
+}
 
 // StripUserKey returns the user key within an internal key, which it aliases. ok is false for other
 // internal keys.
