@@ -24,8 +24,8 @@ const metricsPage = "../../docs/reference/metrics.md"
 
 // explained is a metric as declared in the source.
 type explained struct {
-	name, kind, unit, help string
-	labels                 []string
+	name, kind, help string
+	labels           []string
 }
 
 // The page is generated from the source, not from a running node, because most metrics with labels
@@ -35,7 +35,7 @@ func TestEveryMetricIsDocumented(t *testing.T) {
 	var rows []doctable.Row
 	for _, m := range explainedMetrics(t) {
 		rows = append(rows, doctable.Row{Name: m.name, Cells: []string{
-			"`" + m.name + "`", m.kind, strings.Join(m.labels, ", "), m.unit, m.help,
+			"`" + m.name + "`", m.kind, strings.Join(m.labels, ", "), m.help,
 		}})
 	}
 	doctable.Check(t, metricsPage, "metrics", rows, *update)
@@ -159,9 +159,7 @@ func (r *metricsReader) call(f *ast.FuncDecl, method string, c *ast.CallExpr) bo
 	m := explained{kind: "gauge"}
 	suffix := ""
 	switch method {
-	case "Gauge":
-	case "Flag":
-		m.unit = "0 or 1"
+	case "Gauge", "Flag":
 	case "Counter":
 		m.kind, suffix = "counter", "_total"
 	case "Histogram":
@@ -170,9 +168,6 @@ func (r *metricsReader) call(f *ast.FuncDecl, method string, c *ast.CallExpr) bo
 		return false
 	}
 	m.name, m.help = "flotilla_"+r.text(c.Args[0])+suffix, r.text(c.Args[1])
-	if m.unit == "" {
-		m.unit = unitOf(strings.TrimSuffix(m.name, "_total"))
-	}
 	for _, l := range c.Args[3:] {
 		m.labels = append(m.labels, r.label(f, l))
 	}
@@ -220,19 +215,6 @@ func (r *metricsReader) label(f *ast.FuncDecl, x ast.Expr) (name string) {
 		r.t.Errorf("%v: cannot determine the label name", r.fset.Position(x.Pos()))
 	}
 	return name
-}
-
-// unitOf derives a metric's unit from its name.
-func unitOf(name string) string {
-	for _, u := range []struct{ suffix, unit string }{
-		{"_cpu_seconds_per_second", "seconds per second"},
-		{"_bytes_per_second", "bytes per second"}, {"_seconds", "seconds"}, {"_bytes", "bytes"},
-	} {
-		if strings.HasSuffix(name, u.suffix) {
-			return u.unit
-		}
-	}
-	return "number"
 }
 
 // usesMetrics reports whether a file can create metrics.

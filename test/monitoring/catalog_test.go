@@ -61,8 +61,9 @@ func readCatalog(t *testing.T) catalog {
 			section = strings.TrimSpace(title)
 		} else if found := row.FindStringSubmatch(line); found != nil {
 			m := metric{section: section, name: found[1], kind: found[2], help: found[3]}
-			if cells := strings.SplitN(found[3], " | ", 3); len(cells) == 3 {
-				m.labels, m.unit, m.help = words.FindAllString(cells[0], -1), cells[1], cells[2]
+			if cells := strings.SplitN(found[3], " | ", 2); len(cells) == 2 {
+				m.labels, m.help = words.FindAllString(cells[0], -1), cells[1]
+				m.unit = unitOf(strings.TrimSuffix(m.name, "_total"))
 			}
 			all = append(all, m)
 		}
@@ -71,6 +72,19 @@ func readCatalog(t *testing.T) catalog {
 		t.Fatalf("only %d metrics found", len(all))
 	}
 	return all
+}
+
+// unitOf derives a metric's unit from its name.
+func unitOf(name string) string {
+	for _, u := range []struct{ suffix, unit string }{
+		{"_cpu_seconds_per_second", "seconds per second"},
+		{"_bytes_per_second", "bytes per second"}, {"_seconds", "seconds"}, {"_bytes", "bytes"},
+	} {
+		if strings.HasSuffix(name, u.suffix) {
+			return u.unit
+		}
+	}
+	return "number"
 }
 
 // labelsOf returns the labels of a series, including those that Prometheus adds.

@@ -22,8 +22,7 @@ func TestEveryFlagIsExplained(t *testing.T) {
 			value = "`" + value + "`"
 		}
 		rows = append(rows, doctable.Row{Name: f.Name, Cells: []string{
-			"`--" + f.Name + "`", "`" + envName(f.Name) + "`", value,
-			strings.ReplaceAll(f.Usage, "\n", " "),
+			"`--" + f.Name + "`", value, strings.ReplaceAll(f.Usage, "\n", " "),
 		}})
 	})
 	doctable.Check(t, "../../../docs/reference/flags.md", "flags", rows, *update)

@@ -3,6 +3,7 @@ package rootcmd
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -28,13 +29,18 @@ This page is generated from the commands. To update it, run
 ## Global flags
 
 %s
+## Shared flags
+
+Many commands have some of these. Each command's section says which.
+
+%s
 ## Environment variables
 
-A flag takes precedence over its variable.
+Each global flag has a variable, which the flag overrides: %s.
 
 | Variable | Meaning |
 |---|---|
-%s| 'FLOTILLA_TOKEN' | token from 'flotilla access token'; used instead of a certificate unless '--certs' is given |
+| 'FLOTILLA_TOKEN' | token from 'flotilla access token'; used instead of a certificate unless '--certs' is given |
 | 'NO_COLOR' | disables color in error messages, as does 'TERM=dumb' |
 
 [Choose a cluster](../guide/cli.md#choose-a-cluster) lists the other sources of endpoints and
@@ -74,12 +80,14 @@ These names still work, but do not appear in the help.
 func TestReferenceIsUpToDate(t *testing.T) {
 	t.Parallel()
 	root := Command(&cli.App{})
-	var variables, page strings.Builder
+	var page strings.Builder
+	var variables []string
 	root.PersistentFlags().VisitAll(func(f *pflag.Flag) {
-		fmt.Fprintf(&variables, "| `FLOTILLA_%s` | default for `--%s` |\n", strings.ToUpper(f.Name), f.Name)
+		variables = append(variables, "`FLOTILLA_"+strings.ToUpper(f.Name)+"`")
 	})
+	shared := sharedFlags(t, root)
 	fmt.Fprintf(&page, strings.ReplaceAll(referenceIntro, "'", "`"),
-		flagTable(root.PersistentFlags()), &variables,
+		flagTable(flagRows(root.PersistentFlags())), flagTable(shared), strings.Join(variables, ", "),
 		cli.ExitOK, cli.ExitError, cli.ExitUsage, cli.ExitNotFound, cli.ExitConflict,
 		cli.ExitUnavailable, cli.ExitUnknown, cli.ExitDenied, cli.ExitUnhealthy)
 	for _, group := range root.Groups() {
@@ -90,7 +98,7 @@ func TestReferenceIsUpToDate(t *testing.T) {
 			}
 		}
 	}
-	describeCommands(&page, root, "##")
+	describeCommands(&page, root, "##", shared)
 	if *update {
 		if err := os.WriteFile(referencePath, []byte(page.String()), 0o644); err != nil {
 			t.Fatal(err)
@@ -102,7 +110,7 @@ func TestReferenceIsUpToDate(t *testing.T) {
 }
 
 // describeCommands writes a section for each visible command below parent.
-func describeCommands(page *strings.Builder, parent *cobra.Command, heading string) {
+func describeCommands(page *strings.Builder, parent *cobra.Command, heading string, shared []flagRow) {
 	for _, cmd := range parent.Commands() {
 		if !cmd.IsAvailableCommand() {
 			continue
@@ -113,16 +121,14 @@ func describeCommands(page *strings.Builder, parent *cobra.Command, heading stri
 		} else {
 			page.WriteString(markdown(cmd.Long))
 		}
-		if !cmd.HasSubCommands() {
+		if !cmd.HasSubCommands() && cmd.Use != cmd.Name() {
 			fmt.Fprintf(page, "\nUsage: `%s %s`\n", parent.CommandPath(), cmd.Use)
 		}
-		if flags := cmd.LocalNonPersistentFlags(); flags.HasAvailableFlags() {
-			page.WriteString("\n" + flagTable(flags))
-		}
+		describeFlags(page, flagRows(cmd.LocalNonPersistentFlags()), shared)
 		if cmd.Example != "" {
 			page.WriteString("\n" + codeBlock("sh", cmd.Example))
 		}
-		describeCommands(page, cmd, heading+"#")
+		describeCommands(page, cmd, heading+"#", shared)
 	}
 }
 
@@ -147,23 +153,77 @@ func codeBlock(language, indented string) string {
 	return "```" + language + strings.ReplaceAll("\n"+indented, "\n  ", "\n") + "\n```\n"
 }
 
-func flagTable(flags *pflag.FlagSet) string {
-	var table strings.Builder
-	table.WriteString("| Flag | Default | Meaning |\n|---|---|---|\n")
+// flagRow is a flag's name, and its row in a table.
+type flagRow struct{ name, text string }
+
+func flagRows(flags *pflag.FlagSet) (rows []flagRow) {
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Hidden {
 			return
 		}
 		kind, usage := pflag.UnquoteUsage(f)
-		name, value := strings.TrimSpace("--"+f.Name+" "+kind), "`"+f.DefValue+"`"
+		name, usage := strings.TrimSpace("--"+f.Name+" "+kind), escapeMarkdown(usage)
 		if f.Shorthand != "" {
 			name = "-" + f.Shorthand + ", " + name
 		}
-		switch f.DefValue {
-		case "", "0", "0s", "false", "[]":
-			value = ""
+		if !slices.Contains([]string{"", "0", "0s", "false", "[]"}, f.DefValue) {
+			usage += " (default `" + f.DefValue + "`)"
 		}
-		fmt.Fprintf(&table, "| `%s` | %s | %s |\n", name, value, escapeMarkdown(usage))
+		rows = append(rows, flagRow{f.Name, fmt.Sprintf("| `%s` | %s |\n", name, usage)})
 	})
-	return table.String()
+	return rows
+}
+
+func flagTable(rows []flagRow) string {
+	table := "| Flag | Meaning |\n|---|---|\n"
+	for _, row := range rows {
+		table += row.text
+	}
+	return table
+}
+
+// minShared is the number of commands that must have the same flag for the page to list it once.
+const minShared = 6
+
+// sharedFlags returns the flags that many commands have with the same help, sorted by name.
+func sharedFlags(t *testing.T, root *cobra.Command) (shared []flagRow) {
+	t.Helper()
+	uses := map[flagRow]int{}
+	for queue := slices.Clone(root.Commands()); len(queue) > 0; queue = queue[1:] {
+		if !queue[0].IsAvailableCommand() {
+			continue
+		}
+		queue = append(queue, queue[0].Commands()...)
+		for _, row := range flagRows(queue[0].LocalNonPersistentFlags()) {
+			if uses[row]++; uses[row] == minShared {
+				shared = append(shared, row)
+			}
+		}
+	}
+	slices.SortFunc(shared, func(a, b flagRow) int { return strings.Compare(a.name, b.name) })
+	for i := 1; i < len(shared); i++ {
+		if shared[i].name == shared[i-1].name {
+			t.Fatalf("--%s has two shared meanings, which the page cannot tell apart", shared[i].name)
+		}
+	}
+	return shared
+}
+
+// describeFlags writes a table of a command's own flags, and names its shared ones.
+func describeFlags(page *strings.Builder, rows, shared []flagRow) {
+	var own []flagRow
+	var names []string
+	for _, row := range rows {
+		if slices.Contains(shared, row) {
+			names = append(names, "`--"+row.name+"`")
+		} else {
+			own = append(own, row)
+		}
+	}
+	if len(own) > 0 {
+		page.WriteString("\n" + flagTable(own))
+	}
+	if len(names) > 0 {
+		fmt.Fprintf(page, "\n[Shared flags](#shared-flags): %s\n", strings.Join(names, ", "))
+	}
 }
