@@ -35,8 +35,6 @@ func pageSections() []section {
 			"-duration 2s", etcd, 1.5},
 		{"api", "the public API over gRPC and JSON, compared with etcd", publicAPI,
 			"-duration 2s", etcd, 2},
-		{"against", "this build compared with the previous release", against,
-			"-duration 4s -loads ycsb-e,put,get,ycsb-a", func(b *bench) { b.otherBuild() }, 2.5},
 		{"cluster", "YCSB workloads on three nodes", clusterLoads, "", nil, 1},
 		{"watch", "watch latency", watchLatency, "", nil, 0.5},
 		{"failover", "unavailability when a node is killed or paused", failover,
@@ -67,6 +65,8 @@ func pageSections() []section {
 // otherSections lists the benchmarks that run only when they are named.
 func otherSections() []section {
 	return []section{
+		{name: "against", help: "this build compared with the previous release", run: against,
+			defaults: "-duration 4s -loads ycsb-e,put,get,ycsb-a", needs: func(b *bench) { b.otherBuild() }},
 		{name: "resolution", help: "this build compared with itself, in turns", run: resolution,
 			defaults: "-duration 5s -runs 5"},
 		{name: "postgres", help: "the Go client and the public API, compared with PostgreSQL",
