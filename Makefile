@@ -1,4 +1,4 @@
-# "make help" lists the targets.
+# "make help" lists the main targets, and "make help-all" all of them.
 #
 # Building and testing need Go, make and bash; the race detector also needs a C compiler.
 # Everything else is downloaded as a Go module.
@@ -85,9 +85,18 @@ FUZZTIME ?= 30s
 DURATION ?= 30s
 BENCH    ?=
 
+MAIN_TARGETS := build cluster test test-all test-release lint generate bench-all dist clean
+# $(call describe,PATTERN) prints the targets that match, each with its comment.
+describe = awk -F ':.*\#\# ' '/^($1):.*\#\# / { printf "  make %-23s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
 .PHONY: help
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-23s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+help: ## list the main targets
+	@$(foreach target,$(MAIN_TARGETS),$(call describe,$(target));)
+	@echo '"make help-all" lists all targets.'
+
+.PHONY: help-all
+help-all: ## list all targets
+	@$(call describe,[a-z-]+)
 
 .PHONY: build
 build: ## build flotilla-node, flotilla and flotilla-loadtest into bin/
@@ -194,7 +203,7 @@ test-unit: ## unit tests, and tests with nodes in one process
 	$(GO) test -vet=off -tags faultclock ./internal/hlc/osclock
 
 .PHONY: test-manual
-test-manual: ## the commands of the README and the tutorial
+test-manual: ## the commands of the README, the tutorial and the Go guide
 	$(GO) test -vet=off -count=1 ./test/manual
 
 # The suite waits for about 50,000 commits, one at a time.
@@ -328,7 +337,7 @@ process-rest:
 	@[ "$$(id -u)" = 0 ] || echo "test-process: SKIPPED without root: partitions in network namespaces"
 	@$(CHECK_HISTORY)
 	$(GO) test -count=1 -parallel $(PROCESSES) -timeout 30m -skip '$(ALONE)' ./test/process -process.long
-	$(GO) test -count=1 -skip 'TestReadme|TestTutorial' ./test/manual -manual.long
+	$(GO) test -count=1 -skip 'TestReadme|TestGoGuide|TestTutorial' ./test/manual -manual.long
 
 .PHONY: process-releases
 process-releases: ## mixed clusters, upgrades and rollbacks with every release, not only the previous

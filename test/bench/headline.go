@@ -18,28 +18,20 @@ func headline(page string) (text string, err error) {
 	}
 	// Runs in turns give reliable ratios, but their absolute rates exceed a continuous run's.
 	rates := &table{header: []string{"Throughput, times etcd's", "Puts", "Gets"}}
-	ratio := func(section, column string, row ...string) string {
-		median, _, _ := strings.Cut(cell(section, column, row...), " (")
-		return median
-	}
 	for _, store := range []string{steadyNative, steadyKeyspace} {
 		rates.rows = append(rates.rows, []string{store + ", sustained",
-			ratio("steady", "times etcd", steadyPuts, store),
-			ratio("steady", "times etcd", steadyGets, store)})
+			cell("steady", "times etcd", steadyPuts, store),
+			cell("steady", "times etcd", steadyGets, store)})
 	}
 	rates.rows = append(rates.rows,
-		[]string{steadyNative + ", 10,000 ranges", ratio("range-count", "ratio", "put", "10,000 ranges"), ""},
-		[]string{"Flotilla, public API over gRPC", ratio("api", "ratio", "put", "gRPC"), ratio("api", "ratio", "get", "gRPC")})
-	afterKill := func(column string) string {
-		median, _, _ := strings.Cut(cell("failover", column, "SIGKILL"), " / ")
-		return median
-	}
-	continuous := fmt.Sprintf("In a continuous run with default flags and 30%% of the machine's memory for each node, the cluster sustains %s puts a second, with a p99 latency of %s ms.\nEach node uses up to %s MB of memory, mostly caches and garbage, and %s MB of disk, which includes ten minutes of overwritten values.\n",
+		[]string{steadyNative + ", 10,000 ranges", cell("range-count", "ratio", "put", "10,000 ranges"), ""},
+		[]string{"Flotilla, public API over gRPC", cell("api", "ratio", "put", "gRPC"), cell("api", "ratio", "get", "gRPC")})
+	continuous := fmt.Sprintf("With default flags, a closed loop sustains %s puts a second, and its median ten-second window has a p99 latency of %s ms.\nAn open loop at 70%% of that rate has a p99 of %s ms.\n",
 		cell("soak", "ops/s", steadyPuts), cell("soak", "p99 ms", steadyPuts),
-		cell("soak", "result", soakMemory), cell("soak", "result", soakDisk))
-	text = fmt.Sprintf("%s\n%sWith 1,000 ranges and a light load, the ranges in use on a killed node serve reads again in %s ms, and writes in %s ms.\nUnder full load, a continuous backup is %s seconds behind at p99.\n",
-		rates.markdown(), continuous, afterKill("dense read"), afterKill("dense write"),
-		cell("backup", "p99", "none"))
+		cell("soak", "p99 ms", soakPaced))
+	median, worst, _ := strings.Cut(cell("failover", "dense write", "SIGKILL"), " / ")
+	text = fmt.Sprintf("%s\n%sUnder a light load, a killed node's active ranges accept writes again after a median of %s ms, and %s ms in the worst run.\n",
+		rates.markdown(), continuous, median, worst)
 	return text, err
 }
 

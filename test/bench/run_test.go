@@ -143,10 +143,6 @@ const fixedSections = `<!-- bench:range-count -->
 | phase | ops/s | p99 ms |
 | puts at 70% of that rate | 6,300 | 400 |
 | sustained puts | 9,000 | 120 |
-
-| measure | result |
-| highest resident memory, MB per node | 3,500 |
-| highest disk use, MB per node | 2,300 |
 <!-- /bench:soak -->
 `
 
@@ -157,10 +153,10 @@ func TestARunWritesThePageAndTheHeadline(t *testing.T) {
 	r.expect("all", allFakes, "")
 	r.expectText(pagePath, "commit "+r.git("rev-parse", "HEAD")[:8], "2 cores",
 		"Gaps. `go run ./test/bench failover`\n", "| 300 | 3.00 (2.90 to 3.10) |", "Recovery point.")
-	r.expectText(readmePath, "client, sustained | 3.00 | 6.00 |\n",
+	r.expectText(readmePath, "client, sustained | 3.00 (2.90 to 3.10) | 6.00",
 		"etcd API, sustained | 1.50", "10,000 ranges | 1.2 |", "over gRPC | 1.4 | 1.3 |",
-		"sustains 9,000 puts a second, with a p99 latency of 120 ms", "3,500 MB of memory", "2,300 MB of disk",
-		"reads again in 250 ms, and writes in 320 ms", "2.80 seconds", "Prose.")
+		"sustains 9,000 puts a second", "window has a p99 latency of 120 ms", "that rate has a p99 of 400 ms",
+		"after a median of 320 ms", "Prose.")
 }
 
 func TestARunResumesAfterAFailureAndAnInterruption(t *testing.T) {
@@ -186,7 +182,7 @@ func TestANamedSectionIsMeasuredAgain(t *testing.T) {
 	r.rate = 400
 	r.expect("steady -runs 5", "steady", "")
 	r.expectText(pagePath, "`go run ./test/bench steady -runs 5`", "Gaps.")
-	r.expectText(readmePath, "native client, sustained | 4.00 |")
+	r.expectText(readmePath, "native client, sustained | 4.00 (")
 	r.expect("all -runs 5", "failover backup", "")
 }
 

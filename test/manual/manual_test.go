@@ -70,10 +70,17 @@ func TestMain(m *testing.M) {
 func TestReadme(t *testing.T) {
 	t.Parallel()
 	s := newSandbox(t)
-	page := s.read("README.md")
+	s.follow(s.read("README.md"))
+}
+
+func TestGoGuide(t *testing.T) {
+	t.Parallel()
+	s := newSandbox(t)
+	page := s.read("docs/guide/client.md")
 	programs := blocks(page, "go")
-	if len(programs) != 1 || !strings.Contains(page, prompt+"go run ./hello") {
-		t.Fatal("the README must have one Go program, and run it as ./hello")
+	if len(programs) == 0 || !strings.HasPrefix(programs[0], "package main") ||
+		!strings.Contains(page, prompt+"go run ./hello") {
+		t.Fatal("the guide's first Go block must be a program, which it runs as ./hello")
 	}
 	// The overlay adds the program to the module without writing to the repository.
 	s.write("main.go", s.ports.Replace(programs[0]))
