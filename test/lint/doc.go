@@ -3,8 +3,41 @@
 //
 //	go test ./test/lint
 //
-// CONTRIBUTING.md lists the rules. They are purely syntactic: no types are resolved, so the test is
-// fast and a package that does not compile cannot block the checks of the others.
+// The rules are purely syntactic: no types are resolved, so the test is fast and a package that
+// does not compile cannot block the checks of the others.
+//
+// # Rules for code
+//
+//   - func-length: at most 70 lines per function (100 in tests).
+//   - file-length: at most 800 lines per file (1,000 in tests).
+//   - line-length: at most 100 columns (110 in tests), counting a tab as 4. URLs and one string
+//     literal per line are exempt.
+//   - gofmt: code is formatted with gofmt.
+//   - bare-go: no go statements outside tests. Goroutines start in a Run(ctx) method, in a group
+//     that waits for them.
+//   - init: no init functions.
+//   - package-var: no package-level variables, except errors, regular expressions, pools, embedded
+//     files, interface assertions and read-only tables.
+//   - doc: every exported name has a comment, except methods that implement an interface.
+//   - package-doc: every package has a comment. A layer's comment is its design note, in doc.go.
+//   - layers: imports point downward, in the order of test/lint/rules_layers.go.
+//   - clock: below server, time comes from hlc.Clock.
+//   - random: below server, randomness is injected.
+//   - sleep: tests wait for events (wait.For) instead of sleeping, except in test/process and under
+//     synctest.
+//   - panic: only internal/invariant panics.
+//   - machine: no file contains a machine-specific path.
+//   - bare-id: IDs in exported signatures use the types in internal/ids.
+//   - allow: every exception has a reason and an effect.
+//
+// # Rules for documentation
+//
+//   - The identifiers, files, links, headings, tests and make targets that Markdown files name
+//     exist.
+//   - The architecture page explains every direct dependency.
+//   - Of the manual, the README and CONTRIBUTING.md, only the upgrade page names a release. The
+//     others describe the current one, and history belongs in the changelog.
+//   - The manual has at most maxManualWords words.
 //
 // # Exceptions
 //

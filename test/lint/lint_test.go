@@ -323,8 +323,8 @@ func TestRulesAreDocumented(t *testing.T) {
 	t.Parallel()
 	m := loadModule(t)
 	for _, r := range rules() {
-		if !strings.Contains(m.texts["CONTRIBUTING.md"], "| `"+r.name+"` |") {
-			t.Errorf("CONTRIBUTING.md does not list the rule %s: %s", r.name, r.what)
+		if !strings.Contains(m.texts["test/lint/doc.go"], "- "+r.name+": ") {
+			t.Errorf("doc.go does not list the rule %s: %s", r.name, r.what)
 		}
 	}
 }
