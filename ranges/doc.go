@@ -160,6 +160,12 @@
 // The leader keeps the deadlines in memory and expires them in batches. Checkpoints in the log pass
 // the remaining time to the next leader.
 //
+// A range's leader checkpoints its 65,536 nearest session deadlines every 10 seconds, plus 10 for
+// every 16,384 sessions. After its failure, a session that had gone 20 seconds without a keep-alive
+// resumes from the last checkpoint. Other sessions may get their full TTL again, as do sessions
+// that a split or merge moves to another range, and etcd leases whose next renewal was due within
+// that interval, plus 2 seconds, of the failure.
+//
 // # Per-key expiry
 //
 // A version with an expiry counts as deleted at all timestamps from then on (expiry.go). The leader
@@ -177,6 +183,17 @@
 //
 // If a disk rollback loses committed entries, the affected replicas halt and keep their data until
 // an administrator chooses a survivor. See diverged.go.
+//
+// # Limits that clients do not see
+//
+//   - Leaders keep 1 to 2 s of recent writes in memory, within 8 MiB per range and 64 MiB per node.
+//     Beyond that, more writes read from disk.
+//   - A batch of reads has 8 scans, or as many as begin within 2 ms. Gets take priority.
+//   - A keyspace whose keys are being counted keeps 1 MiB of creations and deletions to update its
+//     cached counts. Beyond that, the next request for an older count scans the keys.
+//   - An estimated key count is exact again about a minute after the puts end, plus two minutes for
+//     each GiB of such ranges that the node leads. A node that stays busy recounts at most 2 KiB
+//     per write.
 //
 // # Rejected alternatives
 //

@@ -64,8 +64,24 @@
 //   - Keys that a range deletion deletes in one transaction: maxBatchKeys.
 //   - The number of calls is up to the callers.
 //
+// # Windows of scans and deletions
+//
+// A scan reads one range at first, then twice as many for each page, or 8 times as many if they
+// hold under 16 KiB each, up to 256. Ranges that were empty in the client's last scan count only
+// toward the 256. Beyond a page's first range, it requests 64 KiB plus three times what it has
+// returned, at most 16 MiB. After several ranges have taken 0.5 s more than a round trip, it
+// requests only what they returned. The page ends at the first range that exceeds its share.
+//
+// A step of a range deletion takes 1,000 keys of one range, or 4,096 keys of 5 to 256 ranges in one
+// transaction.
+//
 // # Rejected alternatives
 //
+//   - Unary RPCs: they cost tens of times more CPU per operation.
+//   - A connection pool per node: frames already batch requests.
+//   - Waiting for more requests before sending a frame: it adds latency when the system is quiet,
+//     and gains nothing when it is busy.
+//   - String keys: they would be copied twice.
 //   - A cache keyed by range ID: a split would need two lookups.
 //   - Retries in the transport, which knows nothing of write IDs.
 //   - A coordinator for scans: the leaders' timestamps suffice, and need no bound on clock offsets.

@@ -39,6 +39,18 @@
 // A tenant therefore earns credit for a longer page while none of its scans waits or runs. A busy
 // tenant is never away, and earns none. The longer page is charged like any other.
 //
+// # Figures
+//
+// The quantum is at least 32 cheap requests, and grows while rounds take less than 2 ms. A request
+// counts as one more for each 4 KiB that it sends or returns, and for each 8 keys that it visits.
+// Its debt delays the tenant's later requests by up to 32 rounds. A short page has 128 KiB, or 32
+// KiB for each millisecond in which the tenant had no scan at the node. The bytes of a public API
+// scan count twice, once read and once sent.
+//
+// etcd's lease keep-alives have a separate share, eight times as large. Reservations never wait. An
+// etcd watch that catches up from history uses its tenant's share, and a call that waits for a lock
+// or an event uses none meanwhile.
+//
 // # Safety
 //
 // A request that has started holds no slot, and the scheduler does not depend on its end. A waiting
