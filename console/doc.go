@@ -16,6 +16,10 @@
 // Keys are arbitrary bytes, so JSON fields and URLs carry them in hex, like key_hex in the CLI's
 // output. Integers that can exceed 53 bits are sent as strings.
 //
+// The console handles 32 queries, 16 live streams and 48 MiB request bodies. It fetches up to 1,000
+// events, clients and slow requests, and 200 locks and sessions. The Keys page shows the first 64
+// KiB of a value, the newest 50 live changes, and diffs of the first 128 KiB of each version.
+//
 // Whoever can use the console acts as the caller. auth.go explains how other local users and other
 // web sites are kept out.
 package console

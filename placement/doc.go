@@ -61,4 +61,23 @@
 //
 // The package starts no goroutines. The owner calls every method, and runs every KV callback, on
 // one goroutine. The owner also supplies the time, which must be monotonic.
+//
+// # Rejected alternatives
+//
+//   - A second consensus group or an external service. It would have its own failure modes and
+//     bootstrap.
+//   - Persisting the directory. It duplicates the ranges' logs, and keeping it consistent costs
+//     more than one full report.
+//   - Polling nodes for their ranges. The work would grow with the number of ranges.
+//   - Persisting operators. Range reports already show their progress.
+//   - Adding the new voter before removing the old one. The range would briefly have an even voter
+//     count, possibly with two voters in one zone.
+//   - Waiting for a lost zone by default. A range with two voters is one failure from
+//     unavailability, and replicas spread out again automatically. Rules can opt in with isolation.
+//   - Choosing surplus voters one at a time. A greedy choice can leave a set that needs two more
+//     moves.
+//   - Disjoint groups of nodes instead of overlapping copysets. A group whose zones differ in size
+//     cannot fill its nodes evenly, and one lost node causes that.
+//   - A fixed table of copysets. It has fewer distinct sets. But they share at most one node, so
+//     most moves copy a whole range three times.
 package placement

@@ -76,4 +76,9 @@
 // that run is due within MaxHeldInterval, the cluster keeps its history, and every moment between
 // two runs becomes restorable. Otherwise it does not: a day of garbage would often cost more than
 // it saves, and would pass the limits of the protection anyway.
+//
+// # Spares
+//
+// A spare takes over 15 seconds after the first agent fails or cannot upload, or after two minutes
+// without progress. Each takeover from a stuck agent doubles that wait for a day.
 package agent

@@ -19,6 +19,11 @@ import (
 // and give them their users' permissions. A leaked key stays leaked, so all revocations apply,
 // whatever moment is restored. A failure is only a warning: a node that is down, or cannot write
 // its revoked.pem, must not prevent a recovery.
+//
+// Keys that the destination's own nodes use are left out. The key of a node that does not respond
+// is unknown. If a responding node's key is revoked, no key is added until all nodes respond.
+// Otherwise all keys are added, and if the absent node's is among them, it needs a new certificate
+// to rejoin.
 
 // revocationsEvery limits how often a standby lists the revoked keys.
 const revocationsEvery = 10 * time.Second

@@ -75,6 +75,17 @@
 // A step of a range deletion takes 1,000 keys of one range, or 4,096 keys of 5 to 256 ranges in one
 // transaction.
 //
+// # Rounds of a commit
+//
+// A refresh takes one request per range and 1,024 keys. A commit that could be parallel still takes
+// two rounds with a Tx.Add, more than 64 lock requests or a lock more than 250 ms after the
+// anchor's, after a missed split or a timed-out attempt, with a contended blind write or a value
+// that expires during the commit, and until an upgrade is finalized.
+//
+// After 200 ms the coordinator sends heartbeats, so that readers do not abort a commit on a slow
+// link. Each is valid for one second plus four round trips, doubling after each timed-out attempt
+// up to 10 seconds.
+//
 // # Rejected alternatives
 //
 //   - Unary RPCs: they cost tens of times more CPU per operation.

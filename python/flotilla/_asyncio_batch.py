@@ -2,6 +2,20 @@
 
 Calls that are stuck, for example at a lost range, must neither take all connections nor make other
 calls wait for one. So they move to a pipeline of their own, where many share one connection.
+
+On each event loop, at most these calls are in progress. A call waits only for others of its kind.
+
+- First attempts in batches: 64 batches with 1,024 calls, or with 2,048 if half of them are stuck,
+  and about 1 MiB that no node has received yet. A stuck batch gives its connection to a new one,
+  and its calls are retried.
+- Retries of calls that were stuck, or have failed four times: 16 batches with 512 calls.
+- Lone calls, and retries on their own: 33. Further ones go in batches.
+- Keep-alives: 64.
+- Calls of retrying transactions: 64.
+- All other calls: 128.
+
+A batch takes one connection. Any other call takes one, or up to four while nodes are silent. A
+watch takes one, and so does each lock that has waiters.
 """
 
 import asyncio

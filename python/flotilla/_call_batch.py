@@ -1,4 +1,13 @@
-"""The explicit batch. Its calls run the same coroutines as the client's own."""
+"""The explicit batch. Its calls run the same coroutines as the client's own.
+
+The blocking client sends one request at a time, with up to 256 calls. A call that is stuck, for
+example at a lost range, delays the next request by 3 s, and each further group of 1,024 calls by
+its timeout. After two timeouts without any answer, the remaining calls fail with Unavailable.
+
+Requests above 16 KiB, values above 256 KiB, and all calls to an endpoint that refuses batches are
+sent one after another, and only when the other calls have ended. A stuck call thus delays them by
+its timeout, and two stuck ones in a row fail the rest.
+"""
 
 import os
 from abc import ABC, abstractmethod

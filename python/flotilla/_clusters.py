@@ -1,6 +1,11 @@
 """The clusters that a client has reached. A promotion or a restore puts another at its endpoints.
 
 The old cluster may have gone on issuing versions, so each request names the cluster of its own.
+
+At the new cluster's first answer, each session sends a keep-alive, and ends if that cluster does
+not know it. Successful reads and writes wait up to a second for those keep-alives. If one takes
+longer, its lock stays alive until the answer, or until its TTL ends. A watch that is still
+connected to the old cluster leaves it at its next message, which a node sends every 5 seconds.
 """
 
 from collections.abc import Callable

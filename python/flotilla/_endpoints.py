@@ -1,4 +1,8 @@
-"""The endpoints, their addresses, and the idle connections to them."""
+"""The endpoints, their addresses, and the idle connections to them.
+
+Once cancelled calls have waited for 0.1 s in all, and the node has answered no other call
+meanwhile, the next call goes to another node.
+"""
 
 import ipaddress
 import math

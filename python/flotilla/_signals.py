@@ -1,6 +1,9 @@
 """Recognizes signal handlers, which run inside whatever code they interrupt.
 
 The interpreter passes a handler a number and its caller's frame, which other calls hardly ever do.
+
+quit() does not wait for the call that the handler has interrupted, which then fails as after
+close().
 """
 
 import inspect

@@ -4,6 +4,14 @@ Nodes run concurrent commits in any order, and merged writes would share a versi
 writes are sent in steps, each after the previous one has ended. Writes share a step only if their
 order cannot change the key's final state. A step costs a round trip, so a key whose backlog grows
 is hot: it gives up the order until it is idle.
+
+- A write with a condition, keep_ttl or a session is a step of its own.
+- Any number of other consecutive puts and deletes take two steps at most. The last is applied
+  last.
+- Any number of consecutive additions with the same TTL, or with none, take one.
+
+A key with more than five unfinished steps is hot. A write's timeout starts with its step. But if
+the step before it times out, the wait counts toward its own timeout.
 """
 
 import math

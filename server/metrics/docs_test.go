@@ -85,6 +85,9 @@ func TestEveryProcessMetricIsDocumented(t *testing.T) {
 	linux := false
 	for _, f := range families {
 		linux = linux || f.GetName() == "process_open_fds"
+		if strings.HasPrefix(f.GetName(), "go_memstats_") {
+			continue // the page refers to Go's documentation
+		}
 		rows = append(rows, doctable.Row{Name: f.GetName(), Cells: []string{
 			"`" + f.GetName() + "`", strings.ToLower(f.GetType().String()),
 		}})

@@ -1,4 +1,20 @@
 // Reads and commits, with the request IDs that make a commit safe to send again.
+//
+// At most these calls are in progress. A call waits only for others of its kind.
+//
+//   - In batches: 64 batches with 1,024 calls, or with 2,048 if half of them are stuck.
+//   - Retries of calls that were stuck, for example at a lost range: 16 batches with 512 calls.
+//   - Transactions that retry after a conflict: 32, and about 2 that update the same key. Their
+//     calls are not batched. One whose function waits for something else does not count toward the
+//     32.
+//   - Keep-alives; starts and ends of sessions, and looks at a lock's queue; watches that are
+//     connecting: 32 of each.
+//   - Scans, requests above 16 KiB, values above 256 KiB, and calls to an endpoint that refuses
+//     batches: 64. Once stuck, they take turns in a lane of their own, with 32.
+//
+// A batch or a watch takes one connection. So does any other call, and up to 128 overdue requests
+// stay open beside those. A call keeps its place in a lane until it is overdue, so each 64 scans at
+// a lost range delay the scans behind them by 3 s.
 
 import { randomUUID } from "node:crypto";
 

@@ -24,6 +24,25 @@ import (
 // that limit: by default the heap grows to twice the live data, caches included. The node therefore
 // follows the limit, passes it to the runtime, and sizes unconfigured caches as fractions
 // of it. A lower GOMEMLIMIT also counts as the limit, which lets several nodes share a machine.
+//
+// These smaller uses also depend on the limit:
+//
+//   - Flow-control window of a native stream: 4 MiB for other nodes, and for one client connection
+//     per 64 MiB of available memory. Further clients get 1/2,048 of that memory, from 256 KiB to 4
+//     MiB. A stream uploads one window per round trip.
+//   - Flow-control window of a gRPC call to the public API or the etcd API: 1/4,096 of available
+//     memory, from 128 KiB to 2 MiB. A larger request takes one more round trip.
+//   - Compactions: About six copies of the largest value each. With the default block cache, at
+//     most one runs per 384 MiB of memory.
+//   - Blocks that are being read from disk: With the default block cache, one block of any size per
+//     64 MiB of memory, and at least four. Blocks of up to 2 MiB share another 1/32 of the memory,
+//     so hundreds of small reads can wait for the disk at once.
+//   - Filter that lets gets skip the memtables: 1/8 of a memtable.
+//
+// The node follows a lower limit within a second, and a higher one within two. A cache whose size
+// is given by a flag keeps that size. The memtables, the flow-control windows, and the limits on
+// compactions, block reads and the response of an etcd transaction keep theirs until a restart.
+// Each read or compaction of a large value holds one copy for each level of the engine.
 
 // Each share constant is a divisor: a share of 4 means a quarter of the memory limit. The caches
 // total less than half of the limit, because the garbage collector needs headroom, and requests,

@@ -119,17 +119,36 @@ func describeCommands(page *strings.Builder, parent *cobra.Command, heading stri
 		if cmd.Long == "" {
 			fmt.Fprintf(page, "%s.\n", cmd.Short)
 		} else {
-			page.WriteString(markdown(cmd.Long))
+			page.WriteString(markdown(ownHelp(cmd)))
 		}
 		if !cmd.HasSubCommands() && cmd.Use != cmd.Name() {
 			fmt.Fprintf(page, "\nUsage: `%s %s`\n", parent.CommandPath(), cmd.Use)
 		}
 		describeFlags(page, flagRows(cmd.LocalNonPersistentFlags()), shared)
-		if cmd.Example != "" {
+		if hasOwnExample(cmd) {
 			page.WriteString("\n" + codeBlock("sh", cmd.Example))
 		}
 		describeCommands(page, cmd, heading+"#", shared)
 	}
+}
+
+// ownHelp returns a command's help, without a copy of its parent's.
+func ownHelp(cmd *cobra.Command) string {
+	if own, found := strings.CutSuffix(cmd.Long, "\n\n"+cmd.Parent().Long); found {
+		return own
+	}
+	return cmd.Long
+}
+
+// hasOwnExample reports whether a command has an example that its parent's section does not show.
+func hasOwnExample(cmd *cobra.Command) bool {
+	shown := []string{"", "  " + cmd.CommandPath()}
+	if cmd.Parent().HasParent() {
+		shown = append(shown, strings.Split(cmd.Parent().Example, "\n")...)
+	}
+	return slices.ContainsFunc(strings.Split(cmd.Example, "\n"), func(line string) bool {
+		return !slices.Contains(shown, line)
+	})
 }
 
 // markdown converts help text, in which indented paragraphs are preformatted.
