@@ -11,6 +11,20 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
 
+// The client's goroutines:
+//
+//   - A node in use: One writer, and one reader while its stream is open.
+//   - A node with watches: Two more.
+//   - Opening a stream: One per route being tried.
+//   - A proxied stream: One that looks for a direct route.
+//   - A range lookup (at most eight at a time): One, plus one per endpoint being queried.
+//   - A session: One for keep-alives.
+//
+// A writer exits after a minute without a stream or a request, and a connection closes after 30
+// minutes without a user. Of a node that has left the cluster, the client then keeps only its state
+// in the core and its addresses, for at most 4,096 nodes. It still tries those addresses when its
+// endpoints fail, which opens their connections again.
+
 // connIdleTimeout is how long a connection stays in the pool without a user. gRPC closes an idle
 // connection's socket after the same time, but keeps its goroutines.
 const connIdleTimeout = 30 * time.Minute

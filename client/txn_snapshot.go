@@ -15,6 +15,22 @@ import (
 // everything it reads (client/core/txn_snapshot.go). Within one range, the first read establishes
 // that. Across ranges, the snapshot is verified before the function uses it, which requires
 // predicting the reads: from the span of its first scan, or from an earlier attempt.
+//
+// A first GetAll of 2 to 16 keys chooses its own snapshot to save a round trip, and so may need a
+// second attempt. The client remembers the reads of 64 such transactions, which then need one. If a
+// function reads different keys each time, the client verifies their common prefixes. If there are
+// none, the eighth attempt takes reservations, and the twelfth failure returns ErrUnavailable.
+//
+// After four failures or 250 ms, the client blocks the writers of those ranges: in key order, or
+// all at once if that would take over 250 ms. In the second case it can deadlock with a transaction
+// that reserves several of them, until its reservation ends. A node ends such a reservation after
+// 100 to 350 ms plus five round trips to its farthest peer, and then refuses others in that range
+// for a second. Users without write permission can make no other kind. If no verification succeeds
+// within five seconds plus a round trip per range, a client with write permission reserves its
+// reads like any other transaction, one range at a time. That can block the writers of the first
+// ranges for several seconds. A single verification that takes five seconds, for example because a
+// range is unavailable, also ends the verifications. A client that is far from constantly written
+// ranges may still fail with ErrUnavailable.
 
 const (
 	// optimisticVerifications is the number of verification attempts made without blocking writers.

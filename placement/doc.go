@@ -62,6 +62,19 @@
 // The package starts no goroutines. The owner calls every method, and runs every KV callback, on
 // one goroutine. The owner also supplies the time, which must be monotonic.
 //
+// # Removed keyspaces
+//
+// The range of a removed etcd keyspace is merged into its left neighbor whatever their sizes, after
+// a minute (in an offline cluster, after --gc-window), once every backup has recorded the removal.
+// The range stays if its revision is ahead of the clock in microseconds, or if it would have to
+// move while a rule still names the keyspace.
+//
+// # Shedding old versions
+//
+// Old versions are about to fill a prefix if they take half of the room that its live data leaves,
+// and at the rate of its writes it would reach 90% of its quota within a minute
+// (quotas_history.go).
+//
 // # Rejected alternatives
 //
 //   - A second consensus group or an external service. It would have its own failure modes and

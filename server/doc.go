@@ -57,6 +57,24 @@
 //     system range from clients.
 //   - No constructor starts a goroutine.
 //
+// # Lock order
+//
+// These are the only mutexes of a node and its client that nest, outermost first:
+//
+//   - members.Registry.saving, members.Registry.mu: saves must be written in the order of the
+//     changes.
+//   - client.Client.mu, client.peer.mu: the core queues requests during a step.
+//   - kvservice.stream.mu, membudget.Budget.mu: a request is charged to its stream and to the
+//     node's budget atomically.
+//   - kvservice.backlog.mu, fairshare.Scheduler.mu: a request may start only if its stream has no
+//     backlog for its tenant.
+//   - ranges.Table.mu, then store reads: the check that a replica may be created is atomic with its
+//     creation.
+//   - store.Identity.mu or store.Identity.peersMu, store.positions.mu, store.slot.mu, wal.Log.mu,
+//     store.journal.mu: a commit takes the last four. store.positions.mu is held across a commit
+//     that carries a store position, and a concurrent commit proceeds without one instead of
+//     waiting.
+//
 // # Rejected designs
 //
 //   - Per-range health timers: range reports are driven by changes instead.

@@ -62,6 +62,14 @@
 // reports never do: Record, RecordPeer for a known incarnation, SyncStalled, and Metrics once
 // CheckDisk has been called.
 //
+// # Disk space
+//
+// After a restart, deleted data waits for ordinary compactions unless the tables are a quarter
+// larger than the replicas' uncompressed size. In the journal's budget, an entry counts as 512
+// bytes at least. With less than twice the reserve free, a leader keeps its log only for peers that
+// respond or are receiving a snapshot. The limit on the rate of compactions rises to reclaim
+// deleted data if requests allow it, and is lifted on a nearly full disk.
+//
 // # Rejected alternatives
 //
 //   - Raft entries in Pebble, with Pebble's WAL: each user byte would be logged twice and inserted

@@ -27,4 +27,9 @@
 //
 // Nothing here reads a clock or a modification time. Ages are differences between timestamps in the
 // backup, so a stalled backup never expires, and a copied one behaves like its original.
+//
+// # Following
+//
+// A standby or a feed polls a bucket once a second, and a directory four times as often. It notices
+// the end of a timeline within about 20 seconds. A spare standby process does not poll.
 package history

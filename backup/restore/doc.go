@@ -64,4 +64,11 @@
 // history. A full restore therefore waits for running agents twice: until they have stored the
 // moment before it, and until they have passed the new threshold. If the cluster holds history for
 // a backup whose agent is not running, the restore is refused unless that backup has all writes.
+//
+// # Checks
+//
+// Only --replace without --as may empty the destination. No recovery may be unfinished, values must
+// fit --max-value-size, and the cluster's clock must be less than about a minute behind the backup.
+// A restore into another cluster waits until its clock is 10 seconds past the backup. On a standby
+// that has taken over from the backup's cluster, --replace needs --at.
 package restore

@@ -13,6 +13,27 @@
 // and together they need less than 20 MiB.
 //
 // The package imports nothing else of the server.
+//
+// # Limits
+//
+// These take at most 32 MiB on a node: 12 MiB for events and load by range, and 20 MiB for the
+// rest. Keys are cut to 256 bytes.
+//
+//   - Rates and latencies: One hour, in steps of 2 s. The oldest step is dropped.
+//   - Hot keys: 4,096 keys, and 64 to 128 samples per second. The colder half is dropped, and fewer
+//     accesses are sampled.
+//   - Slow requests (--slow-request): The latest 2,048, and 32 per second. Others are only counted,
+//     unless they took twice as long as all in that second.
+//   - Clients: 16,384 connections; a report lists each node's busiest 1,000. Further ones share the
+//     entry (others).
+//   - Load by range: Ten minutes in steps of 10 s, and one hour in steps of a minute; 256 spans per
+//     step, with 24 KiB of bounds. Cold neighbours are merged.
+//   - Events: The latest 500 of each kind, with 512 bytes of text. The oldest of that kind is
+//     dropped.
+//   - Bursts of events: 10 elections, splits, merges or moves, or 50 of another kind; then one
+//     every 5 s. Similar events are summarized.
+//   - A node's answer to top, hot, slow, clients or events: 900 ms. The report names the node as
+//     missing.
 package activity
 
 import (

@@ -32,6 +32,9 @@
 // Consistency checks skip ranges that nobody writes, and nothing else reads cold data. So a scrub
 // reads every file about once a month (scrub.go).
 //
+// Until a repair has finished, the node ignores --init. The file MEMBERS holds its identity and
+// peers.
+//
 // # Rejected alternatives
 //
 //   - Trusting that a live node is intact: when two disks are damaged at once, the second damage is

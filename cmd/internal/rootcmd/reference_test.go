@@ -87,7 +87,7 @@ func TestReferenceIsUpToDate(t *testing.T) {
 	})
 	shared := sharedFlags(t, root)
 	fmt.Fprintf(&page, strings.ReplaceAll(referenceIntro, "'", "`"),
-		flagTable(flagRows(root.PersistentFlags())), flagTable(shared), strings.Join(variables, ", "),
+		flagList(flagRows(root.PersistentFlags())), flagList(shared), strings.Join(variables, ", "),
 		cli.ExitOK, cli.ExitError, cli.ExitUsage, cli.ExitNotFound, cli.ExitConflict,
 		cli.ExitUnavailable, cli.ExitUnknown, cli.ExitDenied, cli.ExitUnhealthy)
 	for _, group := range root.Groups() {
@@ -172,7 +172,7 @@ func codeBlock(language, indented string) string {
 	return "```" + language + strings.ReplaceAll("\n"+indented, "\n  ", "\n") + "\n```\n"
 }
 
-// flagRow is a flag's name, and its row in a table.
+// flagRow is a flag's name, and its line on the page.
 type flagRow struct{ name, text string }
 
 func flagRows(flags *pflag.FlagSet) (rows []flagRow) {
@@ -188,21 +188,20 @@ func flagRows(flags *pflag.FlagSet) (rows []flagRow) {
 		if !slices.Contains([]string{"", "0", "0s", "false", "[]"}, f.DefValue) {
 			usage += " (default `" + f.DefValue + "`)"
 		}
-		rows = append(rows, flagRow{f.Name, fmt.Sprintf("| `%s` | %s |\n", name, usage)})
+		rows = append(rows, flagRow{f.Name, fmt.Sprintf("- `%s`: %s\n", name, usage)})
 	})
 	return rows
 }
 
-func flagTable(rows []flagRow) string {
-	table := "| Flag | Meaning |\n|---|---|\n"
+func flagList(rows []flagRow) (list string) {
 	for _, row := range rows {
-		table += row.text
+		list += row.text
 	}
-	return table
+	return list
 }
 
 // minShared is the number of commands that must have the same flag for the page to list it once.
-const minShared = 6
+const minShared = 3
 
 // sharedFlags returns the flags that many commands have with the same help, sorted by name.
 func sharedFlags(t *testing.T, root *cobra.Command) (shared []flagRow) {
@@ -228,7 +227,7 @@ func sharedFlags(t *testing.T, root *cobra.Command) (shared []flagRow) {
 	return shared
 }
 
-// describeFlags writes a table of a command's own flags, and names its shared ones.
+// describeFlags lists a command's own flags, and names its shared ones.
 func describeFlags(page *strings.Builder, rows, shared []flagRow) {
 	var own []flagRow
 	var names []string
@@ -240,7 +239,7 @@ func describeFlags(page *strings.Builder, rows, shared []flagRow) {
 		}
 	}
 	if len(own) > 0 {
-		page.WriteString("\n" + flagTable(own))
+		page.WriteString("\n" + flagList(own))
 	}
 	if len(names) > 0 {
 		fmt.Fprintf(page, "\n[Shared flags](#shared-flags): %s\n", strings.Join(names, ", "))
