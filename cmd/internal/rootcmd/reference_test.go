@@ -31,7 +31,7 @@ This page is generated from the commands. To update it, run
 %s
 ## Shared flags
 
-Many commands have some of these. Each command's section says which.
+The section of each command says which of these it has.
 
 %s
 ## Environment variables
