@@ -235,8 +235,8 @@ func TestSharedDataIsKeptOnlyForTheNextAttempt(t *testing.T) {
 
 func TestAMissingHeadlineFigureIsAnError(t *testing.T) {
 	r := newFakeRepo(t)
-	r.during["backup"] = func(b *bench) { b.tables[1].header[1] = "renamed" }
-	r.expect("all", allFakes, `column "p99" of the row ["none"] in section backup`)
+	r.during["failover"] = func(b *bench) { b.tables[0].header[2] = "renamed" }
+	r.expect("all", allFakes, `column "dense write" of the row ["SIGKILL"] in section failover`)
 }
 
 func TestASustainedRateIncludesTheSlowPeriod(t *testing.T) {
