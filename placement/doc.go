@@ -61,4 +61,36 @@
 //
 // The package starts no goroutines. The owner calls every method, and runs every KV callback, on
 // one goroutine. The owner also supplies the time, which must be monotonic.
+//
+// # Removed keyspaces
+//
+// The range of a removed etcd keyspace is merged into its left neighbor whatever their sizes, after
+// a minute (in an offline cluster, after --gc-window), once every backup has recorded the removal.
+// The range stays if its revision is ahead of the clock in microseconds, or if it would have to
+// move while a rule still names the keyspace.
+//
+// # Shedding old versions
+//
+// Old versions are about to fill a prefix if they take half of the room that its live data leaves,
+// and at the rate of its writes it would reach 90% of its quota within a minute
+// (quotas_history.go).
+//
+// # Rejected alternatives
+//
+//   - A second consensus group or an external service. It would have its own failure modes and
+//     bootstrap.
+//   - Persisting the directory. It duplicates the ranges' logs, and keeping it consistent costs
+//     more than one full report.
+//   - Polling nodes for their ranges. The work would grow with the number of ranges.
+//   - Persisting operators. Range reports already show their progress.
+//   - Adding the new voter before removing the old one. The range would briefly have an even voter
+//     count, possibly with two voters in one zone.
+//   - Waiting for a lost zone by default. A range with two voters is one failure from
+//     unavailability, and replicas spread out again automatically. Rules can opt in with isolation.
+//   - Choosing surplus voters one at a time. A greedy choice can leave a set that needs two more
+//     moves.
+//   - Disjoint groups of nodes instead of overlapping copysets. A group whose zones differ in size
+//     cannot fill its nodes evenly, and one lost node causes that.
+//   - A fixed table of copysets. It has fewer distinct sets. But they share at most one node, so
+//     most moves copy a whole range three times.
 package placement
