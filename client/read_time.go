@@ -32,8 +32,8 @@ func AtTime(t time.Time) ReadOption { return readTime{time: t, timed: true} }
 //
 // This saves a round trip to a distant leader. It also works while a range has no leader, provided
 // that the replica knows it has all writes up to that time. That is usually the case if the range
-// has been written since then or has served stale reads before. A scan still sees a single
-// snapshot.
+// has served stale reads before, or has been written since then and d is at least 10 seconds. A
+// scan still sees a single snapshot.
 func Stale(d time.Duration) ReadOption { return readTime{stale: d} }
 
 // readTime selects a read's snapshot; the zero value means the present. The last option given wins.

@@ -71,7 +71,7 @@ func TestWhatEndsARest(t *testing.T) {
 	t.Parallel()
 	for name, event := range map[string]func(*steadyGroup){
 		"the node is not crowded": func(s *steadyGroup) { s.setCrowdedGroups(defaultCrowdedGroups) },
-		"a follower read":         func(s *steadyGroup) { s.mayLag = false; s.leader.do(s.leader.g.SendCommit) },
+		"a follower read":         func(s *steadyGroup) { s.mayLag = false },
 		"another kind of entry":   func(s *steadyGroup) { s.leader.put("awaited") },
 		"a transfer":              func(s *steadyGroup) { s.leader.do(func() { s.leader.g.TransferLeader(3) }) },
 	} {
@@ -124,5 +124,19 @@ func TestARestingLeaderThatIsCutOffStepsDown(t *testing.T) {
 	s.isolate(1)
 	if ticks := s.ticksUntil(false, func() bool { return !s.leader.status().IsLeader }); ticks >= owedTicks {
 		t.Errorf("stepped down after %d ticks", ticks)
+	}
+}
+
+func TestOwedTicksStandForAtMostMaxOwedBytes(t *testing.T) {
+	t.Parallel()
+	for perTick := 1 << 10; perTick < maxOwedBytes/crowdedCommitTicks; perTick += perTick / 8 {
+		s, appended := &worker{}, 0
+		for ; s.commitClock < owedTicks; s.advanceCommitClock() {
+			s.appendedBytes += perTick
+			appended += perTick
+		}
+		if appended > maxOwedBytes+perTick {
+			t.Errorf("at %d bytes per tick, a leader may owe %d bytes", perTick, appended)
+		}
 	}
 }

@@ -54,6 +54,9 @@ func (r *Replica) leaderIsIdle(s *state) bool {
 
 // sleep unloads a leader, if it may. It must run on the Raft worker.
 func (r *Replica) sleep(hurry bool) bool {
+	if hurry {
+		r.table.keepFollowersFresh(catchUpLast) // a resting leader cannot sleep
+	}
 	s := r.state.Load()
 	if !s.isSettled() || !r.leaderIsIdle(s) || !r.group().MaySleep(hurry) {
 		return false

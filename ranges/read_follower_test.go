@@ -83,13 +83,7 @@ func TestFollowerReadClosesIdleRange(t *testing.T) {
 
 func TestOnlyFollowersWithoutReadsLagOnACrowdedNode(t *testing.T) {
 	t.Parallel()
-	w := withLimits(t, nil)
-	w.crowdedGroups = -1 // always
-	for _, n := range w.nodes[1:] {
-		n.crash()
-		n.restart()
-	}
-	w.tick(100)
+	w := newCrowdedWorld(t)
 	l, f := w.leader(2), w.followers(2)[0]
 	readsAfterASecond := func() (*kv.Request, kv.Code) {
 		get := getAsOf("k", l.put("k", "v"))

@@ -204,8 +204,9 @@ func (t *Table) Reports() []*metapb.RangeFact {
 }
 
 // Applied returns the applied indexes of the local replicas of some ranges. It is safe for
-// concurrent use, and costs the Raft workers nothing.
+// concurrent use, and does not wait for the Raft workers.
 func (t *Table) Applied(rangeIDs []uint64) *adminpb.AppliedReply {
+	t.keepFollowersFresh(catchUpLast)
 	reply := &adminpb.AppliedReply{
 		Indexes: make([]uint64, len(rangeIDs)), Leads: make([]bool, len(rangeIDs)),
 	}
@@ -227,6 +228,7 @@ func (t *Table) Applied(rangeIDs []uint64) *adminpb.AppliedReply {
 func (t *Table) Describe(
 	id ids.RangeID, done func(*adminpb.ReplicaInfo, *adminpb.RangeInfo, bool),
 ) {
+	t.keepFollowersFresh(catchUpLast)
 	r, e := t.peekID(id)
 	if e != nil {
 		t.describeDormant(e, done)

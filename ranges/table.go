@@ -36,6 +36,7 @@ type Table struct {
 	waiting     atomic.Int64 // bytes of writes in admission queues
 	recentBytes atomic.Int64 // size of all recent-write caches
 	aborted     atomic.Int64 // single-use requests that the leaders remember as aborted
+	freshUntil  atomic.Int64 // see keepFollowersFresh
 	interned    interner
 	verbs       []verb // request handlers, indexed by verb
 	dirty       dirtySet
