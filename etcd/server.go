@@ -107,6 +107,10 @@ type Config struct {
 	Memory *membudget.Budget
 	// Scratch returns a temporary path with space for a snapshot of the given size.
 	Scratch func(size int64) (path string, err error)
+	// Encrypted means that no data may be written to Scratch. Snapshots are then built outside the
+	// Go heap, and OnOffHeap, if set, is called with each change of their size.
+	Encrypted bool
+	OnOffHeap func(delta int64)
 	// LeaderSuspect, if set, reports whether the node's own state suggests that it cannot reach the
 	// leader of a keyspace. It must not block. It is only a hint, which a probe then verifies.
 	LeaderSuspect func(head []byte) bool

@@ -17,8 +17,12 @@ import (
 // snapshotChunk is the size of one snapshot message.
 const snapshotChunk = 256 << 10
 
+// FileRatio is the size of an etcd database file relative to the keyspace's data. Pages are half
+// full when keys are inserted in random order.
+const FileRatio = 2
+
 // Snapshot implements pb.MaintenanceServer. It sends a file that etcd can restore. The format
-// cannot be streamed, so the file is first written to this node's disk, one snapshot at a time.
+// cannot be streamed, so the file is first built on this node, one snapshot at a time.
 func (s *Server) Snapshot(
 	r *pb.SnapshotRequest, stream pb.Maintenance_SnapshotServer,
 ) (err error) {
@@ -34,11 +38,12 @@ func (s *Server) Snapshot(
 			"etcdserver: this node is already writing a snapshot: use another node, or retry later")
 	}
 	defer s.saving.Unlock()
-	path, err := s.cfg.Scratch(now.DbSize)
+	f, err := s.newSnapshotFile(ctx, now.DbSize)
 	if err != nil {
-		return status.Error(codes.ResourceExhausted, "etcdserver: "+err.Error())
+		return err
 	}
-	saved, err := dbfile.Save(path, func(
+	defer f.close()
+	saved, err := dbfile.Save(f.path, func(
 		request, into proto.Message, timestamp uint64,
 	) (uint64, error) {
 		switch request.(type) {
@@ -53,19 +58,18 @@ func (s *Server) Snapshot(
 				return 0, err
 			}
 		}
-		return s.queryAsOf(ctx, request, into, timestamp)
+		timestamp, err := s.queryAsOf(ctx, request, into, timestamp)
+		if err != nil {
+			return 0, err
+		}
+		return timestamp, f.reserve(ctx, proto.Size(into))
 	})
 	if err != nil {
 		return err
 	}
-	f, err := os.Open(path)
-	// Unlink the open file, so that it disappears even if this process crashes.
-	if err = errors.Join(err, os.Remove(path)); err != nil {
-		return internalError(err.Error())
-	}
-	defer func() { _ = f.Close() }()
+	f.unlink()
 	header := s.header(stream.Context(), &pb.ResponseHeader{Revision: saved.Revision})
-	return s.sendFile(f, header, stream)
+	return s.sendFile(f.File, header, stream)
 }
 
 func (s *Server) sendFile(

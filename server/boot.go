@@ -50,6 +50,7 @@ func openStore(cfg Config, monotonic func() time.Duration) (*store.Store, error)
 	st, err := store.Open(store.Options{
 		Dir:             cfg.Data,
 		FS:              cfg.Machine.Disk,
+		Keys:            cfg.StoreKeys,
 		Create:          cfg.Init || len(cfg.Join) > 0,
 		CacheBytes:      cfg.CacheBytes,
 		BlockLoads:      cfg.blockLoads(),
@@ -325,6 +326,7 @@ func (s *Server) descriptor(node ids.NodeID) *metapb.NodeDescriptor {
 		EtcdPorts:     s.etcdPortList(),
 
 		MetricsByPermission: new(s.cfg.MetricsByPermission),
+		StoreKeyId:          s.store.KeyID(),
 	}
 	if s.cfg.Newest > version.First {
 		d.NewestVersion = uint64(s.cfg.Newest)

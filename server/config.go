@@ -15,6 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/nodelease"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
 // Limits on configuration values.
@@ -116,6 +117,10 @@ type Config struct {
 	MaxLoadedReplicas int
 	// OnDormant, if set, is called periodically with the number of dormant replicas.
 	OnDormant func(replicas int)
+	// OnOffHeap, if set, is called with each change of the memory that the Go runtime does not see.
+	OnOffHeap func(delta int64)
+	// StoreKeys encrypt the store. It is plain if there are none.
+	StoreKeys encfs.Keys
 	// EntryCacheBytes is the size of the Raft entry cache, and MemTableBytes that of a memtable.
 	EntryCacheBytes int64
 	MemTableBytes   int64

@@ -85,10 +85,6 @@ func (s *Server) etcdPortList() (list []string) {
 	return list
 }
 
-// etcdFileRatio is the size of an etcd database file relative to the keyspace's data. Pages are
-// half full when keys are inserted in random order.
-const etcdFileRatio = 2
-
 // etcdWorkers is the number of long-lived goroutines for etcd calls. A new goroutine spends a tenth
 // of a get's time growing its stack, so gRPC starts one only when all workers are busy.
 const etcdWorkers = 256
@@ -118,8 +114,9 @@ func (n *node) serveEtcdAt(ctx context.Context, b *etcdBackend, p etcdPort) erro
 		Metrics: &n.s.etcdMetrics, LocalMetrics: n.localEtcdMetrics,
 		MaxTxnOps: n.s.cfg.EtcdMaxTxnOps, MaxRequestBytes: n.s.cfg.EtcdMaxRequestBytes,
 		Scheduler: n.scheduler, Memory: n.memory,
+		Encrypted: n.store.KeyID() != "", OnOffHeap: n.s.cfg.OnOffHeap,
 		Scratch: func(size int64) (string, error) {
-			return n.store.Scratch("etcd"+p.keyspace, etcdFileRatio*uint64(max(size, 0)))
+			return n.store.Scratch("etcd"+p.keyspace, etcd.FileRatio*uint64(max(size, 0)))
 		},
 	}
 	workers := uint32(etcdWorkers / len(n.s.etcdPorts))

@@ -97,6 +97,7 @@ func (s *Server) newRepairAttempt(cause string) (*repair.Attempt, error) {
 		Dir: s.cfg.directory(), Address: s.advertise, Join: s.otherSeeds(),
 		Cluster: s.cfg.Cluster, Node: s.cfg.Node, ReserveBytes: s.cfg.ReserveBytes,
 		Newest: s.cfg.Newest, Dial: s.auth.Dial, Now: time.Now, Sleep: sleep,
+		StoreKeyID: s.cfg.StoreKeys.ID(),
 	}, cause)
 }
 
@@ -140,7 +141,7 @@ func repairStore(
 // resumeRepair continues an interrupted repair, and adapts the flags, which still describe the
 // replaced node.
 func (s *Server) resumeRepair() (err error) {
-	s.repair, err = repair.Resume(s.cfg.directory())
+	s.repair, err = repair.Resume(s.cfg.directory(), s.cfg.StoreKeys)
 	if errors.Is(err, repair.ErrBadRecord) {
 		s.cfg.Logger.Warn("ignoring --init, because a repair may be unfinished", "error", err)
 		s.cfg.Init = false

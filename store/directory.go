@@ -54,6 +54,12 @@ func (d Directory) Identity(newest version.Cluster) (IdentityRecord, error) {
 	return (&Store{o: Options{Dir: d.Path, Newest: newest}, fs: d.FS}).readIdentityFiles()
 }
 
+// HasStore reports whether a store was created completely in the directory.
+func (d Directory) HasStore() bool {
+	found, err := (&Store{o: Options{Dir: d.Path}, fs: d.FS}).inspectDir()
+	return err == nil && found.store && found.records
+}
+
 // maxSmallFile limits the size of a file that ReadFile reads.
 const maxSmallFile = 4 << 20
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/flotilla-kv/flotilla/store/encfs"
 	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
@@ -56,7 +57,7 @@ func (e *fileError) Unwrap() error { return e.err }
 
 func isCorruption(err error) bool {
 	return errors.Is(err, errChecksum) || errors.Is(err, wal.ErrDamaged) ||
-		pebble.IsCorruptionError(err)
+		errors.Is(err, encfs.ErrDamaged) || pebble.IsCorruptionError(err)
 }
 
 // fromSystem reports whether err includes an error from the operating system, other than a missing

@@ -198,8 +198,11 @@ func (s *Store) removeReserve() error {
 
 // Scratch returns a path for a temporary file of about the given size, for data that this node
 // exports. Open deletes such files. It fails if the file would bring free space close to the
-// reserve.
+// reserve, and in an encrypted store, because the file would be plain.
 func (s *Store) Scratch(name string, size uint64) (string, error) {
+	if len(s.o.Keys) > 0 {
+		return "", errors.New("an encrypted store has no temporary files")
+	}
 	u, err := s.fs.GetDiskUsage(s.o.Dir)
 	if err != nil {
 		return "", fmt.Errorf("get disk usage of store %q: %w", s.o.Dir, err)

@@ -280,7 +280,7 @@ func (s *Store) checkManifestFirst() error {
 	if err != nil || manifestDamage(s.fs, desc.ManifestFilename, info.Size()) == nil {
 		return nil
 	}
-	trial, err := newView(s.innerFS, s.o.Dir, s.o.Newest)
+	trial, err := newView(s.rawFS, s.o.Dir, s.o.Newest, s.o.Keys)
 	if err != nil {
 		return err
 	}

@@ -42,19 +42,20 @@
 //	inspect*.go             reading a stopped store, even a damaged one
 //	disk_*.go               disk faults, verification, free space, stalled syncs
 //	engine*.go              Pebble: backpressure, pacing, block loads, reclaiming, memtable filter
+//	encryption.go           checking and rotating the store key
 //	open.go, migrate.go     opening, creating and migrating a store
 //
 // Subpackages define the key layout (keys), versioned values (mvcc), segment files (wal), the
-// hot-row cache (rowcache), waiting on a full disk (diskfull) and a copy-on-write view of a
-// directory (overlay).
+// hot-row cache (rowcache), waiting on a full disk (diskfull), encrypted files (encfs) and a
+// copy-on-write view of a directory (overlay).
 //
 // # Concurrency
 //
 // Store, State, Log and Identity are safe for concurrent use. A Batch belongs to one goroutine, and
 // then to its PendingSync until Wait returns. A GroupLog belongs to its group's Raft worker. An
-// OutgoingSnapshot or IncomingSnapshot belongs to one goroutine. The package starts no goroutines,
-// though Pebble does. The only clock that affects its state is Options.Monotonic, which times
-// syncs, detects a hung disk and paces compactions.
+// OutgoingSnapshot or IncomingSnapshot belongs to one goroutine. No goroutine of this package
+// outlives a call, though Pebble's do. The only clock that affects its state is Options.Monotonic,
+// which times syncs, detects a hung disk and paces compactions.
 //
 // CommitNoSync and CommitSync block only during a Pebble write stall, which WriteStalled predicts
 // so that callers can apply backpressure. Identity writes, PendingSync.Wait and

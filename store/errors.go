@@ -23,6 +23,8 @@ var (
 	// ErrNewerVersion means that the cluster version is newer than this binary, so the store may
 	// use unknown formats.
 	ErrNewerVersion = errors.New("this binary is too old for the cluster version")
+	// ErrWrongKey means that a store key is missing, or was given for a plain store.
+	ErrWrongKey = errors.New("wrong or missing store key")
 )
 
 // Identity and peer errors.
@@ -57,6 +59,8 @@ var (
 
 // remedyRebuild is the remedy for a store that cannot be trusted.
 const remedyRebuild = "if other nodes have replicas of its ranges, move the directory away and let this machine join as a new node; if not, keep the directory, export what is readable, and restore the rest from a backup"
+
+const remedyNewer = "run the binary that last used this store, or a newer one; the data is intact"
 
 // openFailure is an error from Open.
 type openFailure struct {

@@ -3,6 +3,7 @@ package store
 import (
 	"encoding/binary"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"log/slog"
@@ -18,6 +19,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/store/encfs"
 	"github.com/flotilla-kv/flotilla/store/keys"
 )
 
@@ -35,11 +37,33 @@ func counting(start uint64) func() uint64 {
 	return func() uint64 { start++; return start }
 }
 
+var encrypted = flag.Bool("store.encrypted", false, "encrypt the stores of all tests")
+
+// keysOf returns one fixed store key for each number.
+func keysOf(numbers ...int) encfs.Keys {
+	var text []byte
+	for _, n := range numbers {
+		text = fmt.Appendf(text, "%064x\n", n)
+	}
+	list, err := encfs.ParseKeys(text)
+	if err != nil {
+		panic(err)
+	}
+	return list
+}
+
+func testKeys() encfs.Keys {
+	if *encrypted {
+		return keysOf(1)
+	}
+	return nil
+}
+
 func testOptions(fs vfs.FS) Options {
 	return Options{
 		Dir: "data", FS: fs, Create: true, CacheBytes: 4 << 20, MemTableBytes: 1 << 20,
 		Logger: slog.New(slog.NewTextHandler(io.Discard, nil)), Random: counting(100),
-		Fatal: func(msg string) { panic(msg) },
+		Fatal: func(msg string) { panic(msg) }, Keys: testKeys(),
 	}
 }
 

@@ -299,7 +299,7 @@ func decodeIdentity(b []byte, newest version.Cluster) (r IdentityRecord, err err
 	var head uint64
 	if _, err := fmt.Sscanf(string(b), identityHead, &head); err == nil {
 		r.setHead(head)
-		if (r.Version > newest || r.layout > layoutJournal) && identityChecksumOK(b) {
+		if (r.Version > newest || r.layout > layoutEncrypted) && identityChecksumOK(b) {
 			return IdentityRecord{}, newerError{r.Version, newest}
 		}
 	}
@@ -347,8 +347,7 @@ func (s *Store) writeIdentityFile(counter uint64, encoded []byte) error {
 }
 
 func (s *Store) tooNew(e newerError) error {
-	return openError(s.o.Dir, ErrNewerVersion, e.Error(),
-		"run the binary that last used this store, or a newer one; the data is intact")
+	return openError(s.o.Dir, ErrNewerVersion, e.Error(), remedyNewer)
 }
 
 // readIdentityFiles reads both identity files and returns the newer valid record.

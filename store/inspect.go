@@ -14,6 +14,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/store/encfs"
 	"github.com/flotilla-kv/flotilla/store/keys"
 )
 
@@ -44,13 +45,13 @@ type Damage struct {
 }
 
 // Inspect opens a data directory for reading, and keeps a node from starting on it until Close. The
-// error wraps ErrNoStore, ErrLocked, ErrUnreadable or ErrNewerVersion.
-func Inspect(dir string) (*Inspection, error) {
+// error wraps ErrNoStore, ErrLocked, ErrUnreadable, ErrNewerVersion or ErrWrongKey.
+func Inspect(dir string, storeKeys encfs.Keys) (*Inspection, error) {
 	lock, err := lockForReading(dir)
 	if err != nil {
 		return nil, err
 	}
-	in, err := inspect(vfs.Default, dir)
+	in, err := inspect(vfs.Default, dir, storeKeys)
 	if err != nil {
 		_ = lock.Close() // read-only, or nil
 		return nil, err
@@ -79,8 +80,8 @@ func cannotInspect(dir string, err error) error {
 	return openError(dir, ErrUnreadable, causeOf(err), "run the command as a user who may read the directory and its contents")
 }
 
-func inspect(base vfs.FS, dir string) (*Inspection, error) {
-	s, err := newView(base, dir, version.Newest)
+func inspect(base vfs.FS, dir string, storeKeys encfs.Keys) (*Inspection, error) {
+	s, err := newView(base, dir, version.Newest, storeKeys)
 	if err != nil {
 		return nil, err
 	}
@@ -148,10 +149,10 @@ func (in *Inspection) open() error {
 	if err := in.checkAccess(names); err != nil {
 		return cannotInspect(s.o.Dir, err)
 	}
-	in.identity, err = s.readIdentityFiles()
-	if errors.Is(err, ErrNewerVersion) {
+	if _, err := s.checkKeys(); err != nil {
 		return err
 	}
+	in.identity, err = s.readIdentityFiles()
 	known := err == nil
 	if !known {
 		for i := range uint64(2) {
@@ -163,7 +164,7 @@ func (in *Inspection) open() error {
 		in.journal = journalDir
 	case in.identity.layout == layoutJournal && slices.Contains(names, newJournalDir):
 		in.journal = newJournalDir // a crash interrupted the migration
-	case in.identity.layout == layoutJournal:
+	case in.identity.layout != layoutEngine:
 		in.noteLoss(journalDir, errors.New("the directory is missing"))
 	}
 	if err := in.openEngine(); err != nil {
@@ -273,7 +274,7 @@ func (in *Inspection) openEngine() error {
 	checkTables := true
 	try := func() error {
 		o := s.pebbleOptions()
-		o.DisableWAL = in.identity.layout == layoutJournal || in.journal != ""
+		o.DisableWAL = in.identity.layout != layoutEngine || in.journal != ""
 		o.DisableConsistencyCheck = !checkTables
 		return s.openEngineWith(o)
 	}

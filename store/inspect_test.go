@@ -22,7 +22,7 @@ func mustInspect(t *testing.T, fs vfs.FS) *Inspection {
 			t.Errorf("operation %d writes to %s", op.Kind, op.Path)
 		}
 		return nil
-	})), "data")
+	})), "data", testKeys())
 	must(t, err)
 	t.Cleanup(func() { must(t, in.Close()) })
 	return in

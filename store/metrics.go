@@ -15,6 +15,8 @@ const (
 
 // Metrics holds the store's metrics. Counters start at Open.
 type Metrics struct {
+	KeyID string // see Store.KeyID
+
 	Syncs       histogram.Reading // latency of CommitSync, from commit until durable
 	Commits     uint64
 	CommitBytes uint64 // encoded batches
@@ -62,6 +64,7 @@ func (s *Store) Metrics() Metrics {
 	}
 	c := &s.metrics
 	m := Metrics{
+		KeyID:            s.KeyID(),
 		Syncs:            c.syncs.Read(),
 		Commits:          c.commits.Load(),
 		CommitBytes:      c.commitBytes.Load(),

@@ -35,6 +35,8 @@ type layout uint32
 const (
 	layoutEngine  layout = 0 // used by the first release
 	layoutJournal layout = 1
+	// layoutEncrypted is layoutJournal with the files of package encfs.
+	layoutEncrypted layout = 2
 
 	layoutShift = 16
 )

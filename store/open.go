@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/store/diskfull"
+	"github.com/flotilla-kv/flotilla/store/encfs"
 	"github.com/flotilla-kv/flotilla/store/overlay"
 	"github.com/flotilla-kv/flotilla/store/wal"
 )
@@ -33,7 +34,8 @@ const (
 )
 
 // Open opens or creates a store and durably starts its next incarnation. Errors name the directory
-// and the remedy, and wrap ErrNoStore, ErrLocked, ErrRolledBack, ErrUnreadable or ErrNewerVersion.
+// and the remedy, and wrap ErrNoStore, ErrLocked, ErrRolledBack, ErrUnreadable, ErrNewerVersion or
+// ErrWrongKey.
 func Open(o Options) (*Store, error) {
 	s := newStore(o)
 	if err := s.open(); err != nil {
@@ -52,11 +54,13 @@ func newStore(o Options) *Store {
 	if s.fs == nil {
 		s.fs, s.fsCloser = vfs.WithDiskHealthChecks(vfs.Default, diskSlowAfter, nil, s.onDiskSlow)
 	}
-	s.innerFS, s.checkNow = s.fs, make(chan struct{}, checkTokens)
+	s.rawFS, s.checkNow = s.fs, make(chan struct{}, checkTokens)
 	s.diskFull = diskfull.New(s.o.Logger, s.o.Dir, s.releaseReserve)
 	if !s.o.Simulated {
 		s.fs = s.diskFull.Wrap(s.fs)
 	}
+	// Encryption is the upper layer, so that a write that waits for space repeats its ciphertext.
+	s.fs, s.innerFS = encfs.Wrap(s.fs, o.Dir, o.Keys), encfs.Wrap(s.rawFS, o.Dir, o.Keys)
 	s.faults.changed, s.faults.active = signal.New(), map[string]Fault{}
 	s.identity.s = s
 	s.syncTracker.clock = s.o.Monotonic
@@ -70,20 +74,20 @@ const viewCacheBytes = 16 << 20
 
 // newView returns a store, not open yet, on a copy-on-write view of a directory. Its memory use is
 // bounded by the size of the journal.
-func newView(base vfs.FS, dir string, newest version.Cluster) (*Store, error) {
+func newView(base vfs.FS, dir string, newest version.Cluster, keys encfs.Keys) (*Store, error) {
 	view, err := overlay.New(base, dir, storeFiles()...)
 	if err != nil {
 		return nil, unreadable(dir, err, "check the directory's permissions")
 	}
 	return newStore(Options{
-		Dir: dir, FS: view, Newest: newest, CacheBytes: viewCacheBytes,
+		Dir: dir, FS: view, Newest: newest, CacheBytes: viewCacheBytes, Keys: keys,
 		Logger: slog.New(slog.DiscardHandler), Fatal: func(string) {},
 	}), nil
 }
 
 // isView reports whether newView created the store.
 func (s *Store) isView() bool {
-	_, ok := s.innerFS.(*overlay.FS)
+	_, ok := s.rawFS.(*overlay.FS)
 	return ok
 }
 
@@ -96,6 +100,11 @@ func (s *Store) open() error {
 		return err
 	}
 	s.hasReserve.Store(found.reserve)
+	if !found.creating && (found.store || found.records) {
+		if err := s.sealWithFirstKey(); err != nil {
+			return err
+		}
+	}
 	switch {
 	case found.store && found.creating, !found.store && !found.records:
 		if f := found.foreign; f != "" && s.o.Create && !found.creating {
@@ -120,6 +129,7 @@ func (s *Store) open() error {
 	if err := s.emptySnapshotDir(); err != nil {
 		return unreadable(s.o.Dir, err, "check the directory's permissions")
 	}
+	s.resealSetAside()
 	return nil
 }
 
@@ -275,7 +285,11 @@ func (s *Store) makeFiles() error {
 	if err := s.loadPosition(IdentityRecord{}); err != nil {
 		return err
 	}
-	if err := s.identity.start(newIdentity(s.nonZeroRandom())); err != nil {
+	record := newIdentity(s.nonZeroRandom())
+	if len(s.o.Keys) > 0 {
+		record.layout = layoutEncrypted
+	}
+	if err := s.identity.start(record); err != nil {
 		return err
 	}
 	if err := s.fs.Remove(s.path(creatingFile)); err != nil {

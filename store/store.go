@@ -22,6 +22,7 @@ type Store struct {
 	o        Options
 	fs       vfs.FS    // writes wait for disk space, unless the store is simulated
 	innerFS  vfs.FS    // writes do not wait for disk space
+	rawFS    vfs.FS    // like innerFS, but below the encryption
 	fsCloser io.Closer // stops the disk health checks; nil if Options.FS was set
 	lock     io.Closer // directory lock
 	db       *pebble.DB

@@ -11,7 +11,7 @@ import * as ui from './ui.js';
 
 export const latency = (seconds) => fmt.duration(seconds || null); // 0 means that nothing was measured
 const optional = { optional: true };
-const troubles = { cpu_starved: 'starved of CPU', cpu_throttled: 'throttled', slow_disk: 'slow disk', slow_link: 'slow link', cpu: 'saturated', disk_low: 'low on disk', replica_limit: 'over its replica limit' };
+const troubles = { cpu_starved: 'starved of CPU', cpu_throttled: 'throttled', slow_disk: 'slow disk', slow_link: 'slow link', cpu: 'saturated', disk_low: 'low on disk', replica_limit: 'over its replica limit', unencrypted: 'not encrypted' };
 
 // stateOf returns a node's tone, and its state in words.
 function stateOf(n, status) {
@@ -23,6 +23,8 @@ function stateOf(n, status) {
   if (trouble) return [toneOf(trouble), troubles[trouble.kind] ?? trouble.severity];
   return n.unconfirmed ? ['warn', 'catching up'] : ['ok', 'live'];
 }
+
+const isEncrypted = (status) => status?.nodes.some((n) => n.store_key_id);
 
 // dormancyOf returns nothing for a node that is down, or whose release keeps all replicas in memory.
 const dormancyOf = (n) => (n.live ? n.dormancy : undefined);
@@ -84,6 +86,7 @@ export function nodeCard(view, status, top, options) {
       numberColumn('Disk free', (n) => (n.disk_bytes ? n.disk_free_bytes : null), fmt.bytes, optional),
       numberColumn('Uptime', (n) => (n.live && Math.floor(n.uptime_seconds)) || null, fmt.duration, optional),
       textColumn('Version', (n) => n.version, { optional: true, cell: (n) => h('span.muted', n.version) }),
+      ...isEncrypted(status) ? [textColumn('Store key', (n) => n.store_key_id ?? 'none', optional)] : [],
     ],
     empty: ui.empty('No node is known'),
   });
@@ -110,6 +113,7 @@ function summaryOf(id, status) {
       ['State', ui.dot(...stateOf(n, status))],
       ['Address', [n.address, ' ', h('span.muted', n.locality?.join(', '))]],
       n.version && ['Version', n.version],
+      isEncrypted(status) && ['Store key', n.store_key_id ?? 'None: this node is not encrypted'],
       n.live && n.uptime_seconds >= 1 && ['Uptime', fmt.duration(Math.floor(n.uptime_seconds))],
       known && ['Ranges', h('a', { href: `/ranges?node=${id}` },
         `${fmt.plural(n.replicas, 'replica')}, ${fmt.plural(n.leaders, 'leader')}`)],

@@ -186,8 +186,8 @@ func TestASnapshotHasTheLeaseOfEachOfItsKeys(t *testing.T) {
 	if _, err := Save(path+"2", k.query); !errors.Is(err, rpctypes.ErrGRPCCompacted) {
 		t.Errorf("a keyspace that is always compacted: %v", err)
 	}
-	if _, err := os.Stat(path + "2"); !errors.Is(err, os.ErrNotExist) {
-		t.Errorf("a file was left behind: %v", err)
+	if data, _ := os.ReadFile(path + "2"); len(data) > 0 {
+		t.Errorf("%d bytes were left behind", len(data))
 	}
 }
 

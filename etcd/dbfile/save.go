@@ -36,13 +36,14 @@ const (
 // the timestamp that it read at. Queries for the TTLs of leases run concurrently.
 type QueryFunc func(request, into proto.Message, timestamp uint64) (of uint64, err error)
 
-// Save writes the current revision of a keyspace to a new file. It removes the file on error.
+// Save writes the current revision of a keyspace to a new or empty file. After an error, the file
+// is empty, and the caller must remove it.
 func Save(path string, query QueryFunc) (s Saved, err error) {
 	for range attempts {
 		if s, err = save(path, query); err == nil {
 			return s, nil
 		}
-		if gone := os.Remove(path); !errors.Is(gone, os.ErrNotExist) {
+		if gone := os.Truncate(path, 0); !errors.Is(gone, os.ErrNotExist) {
 			err = errors.Join(err, gone)
 		}
 		if !errors.Is(err, rpctypes.ErrGRPCCompacted) {

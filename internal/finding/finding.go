@@ -53,6 +53,7 @@ const (
 	BackupFailing   Kind = "backup_failing"
 	Quota           Kind = "quota"
 	NoBackup        Kind = "no_backup"
+	Unencrypted     Kind = "unencrypted" // other nodes are encrypted
 	Drill           Kind = "drill"
 	Mode            Kind = "mode"
 	NodeWarning     Kind = "node_warning"
@@ -128,6 +129,7 @@ var definitions = []definition{
 	{BackupFailing, Warning, "fix the error, and the backup's agent will continue"},
 	{Quota, Warning, `delete data, or raise the quota with "flotilla quota set"; "flotilla usage" shows what holds old versions`},
 	{NoBackup, Warning, "run flotilla backup init and flotilla backup run for this cluster"},
+	{Unencrypted, Warning, "replace each of these nodes with one that has --store-key, and erase its disk"},
 	{Drill, Warning, "end the drill with flotilla standby run --replace, which undoes its writes"},
 	{Mode, Warning, "flotilla mode shows who set it, and how to reopen the cluster"},
 	{NodeWarning, Warning, ""},

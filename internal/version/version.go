@@ -37,6 +37,9 @@ package version
 // 83a8e9ee to v0.5.0, and 7d7a58b5 to v0.6.0.
 const Release = "v0.7.0"
 
+// EncryptionRelease is the oldest release that opens an encrypted store, at any cluster version.
+const EncryptionRelease = "v0.7.0"
+
 // Cluster is the version of a cluster's stored formats.
 type Cluster uint64
 

@@ -102,6 +102,8 @@ type Node struct {
 	DiskStalled   bool    `json:"disk_stalled,omitempty"`
 	Version       string  `json:"version,omitempty"`
 	UptimeSeconds float64 `json:"uptime_seconds,omitempty"`
+	// StoreKeyID identifies the key of an encrypted node, as of its last start.
+	StoreKeyID string `json:"store_key_id,omitempty"`
 	// Membership is active, draining, decommissioning or decommissioned.
 	Membership string `json:"standing"`
 	// The size of the node's replicas, and the per-second load of the ranges that it leads.
@@ -168,6 +170,7 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 	s.addSupport(r.GetNodes())
 	s.addMovements(r)
 	s.addUnconfirmed()
+	s.addEncryption()
 	s.addBackups(r)
 	s.addHeldHistory(r)
 	s.addMode(r)
@@ -192,6 +195,7 @@ func newNode(n *adminpb.NodeStatus) Node {
 		CPUMicros: n.GetCpuMicrosPerSecond(), BytesWritten: n.GetWriteBytesPerSecond(),
 		BytesRead: n.GetReadBytesPerSecond(), metricsByPermission: d.MetricsByPermission,
 		Dormancy: newDormancy(n.GetDormancy()), Unconfirmed: n.GetUnconfirmed(),
+		StoreKeyID: d.GetStoreKeyId(),
 	}
 }
 

@@ -1236,6 +1236,7 @@ type NodeDescriptor struct {
 	// the list is empty only if the node has no such port or its release lacks this field.
 	EtcdPorts           []string `protobuf:"bytes,11,rep,name=etcd_ports,json=etcdPorts,proto3" json:"etcd_ports,omitempty"`
 	MetricsByPermission *bool    `protobuf:"varint,12,opt,name=metrics_by_permission,json=metricsByPermission,proto3,oneof" json:"metrics_by_permission,omitempty"` // absent if its release lacks that flag
+	StoreKeyId          string   `protobuf:"bytes,13,opt,name=store_key_id,json=storeKeyId,proto3" json:"store_key_id,omitempty"`                                   // of the key that seals all its files; empty: not encrypted
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -1352,6 +1353,13 @@ func (x *NodeDescriptor) GetMetricsByPermission() bool {
 		return *x.MetricsByPermission
 	}
 	return false
+}
+
+func (x *NodeDescriptor) GetStoreKeyId() string {
+	if x != nil {
+		return x.StoreKeyId
+	}
+	return ""
 }
 
 // RangeFact is a range report, which the leader sends to the placement driver after a change.
@@ -3758,7 +3766,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0fvoters_outgoing\x18\x03 \x03(\x04R\x0evotersOutgoing\x12#\n" +
 	"\rlearners_next\x18\x04 \x03(\x04R\flearnersNext\x12\x1d\n" +
 	"\n" +
-	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xaa\x03\n" +
+	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xcc\x03\n" +
 	"\x0eNodeDescriptor\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x19\n" +
 	"\bstore_id\x18\x02 \x01(\x06R\astoreId\x12\x18\n" +
@@ -3773,7 +3781,9 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	" \x01(\tR\vetcdAddress\x12\x1d\n" +
 	"\n" +
 	"etcd_ports\x18\v \x03(\tR\tetcdPorts\x127\n" +
-	"\x15metrics_by_permission\x18\f \x01(\bH\x00R\x13metricsByPermission\x88\x01\x01B\x18\n" +
+	"\x15metrics_by_permission\x18\f \x01(\bH\x00R\x13metricsByPermission\x88\x01\x01\x12 \n" +
+	"\fstore_key_id\x18\r \x01(\tR\n" +
+	"storeKeyIdB\x18\n" +
 	"\x16_metrics_by_permission\"\xe5\x04\n" +
 	"\tRangeFact\x12>\n" +
 	"\n" +

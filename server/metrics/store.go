@@ -36,6 +36,8 @@ func (e Emitter) Store(m store.Metrics) {
 		float64(m.L0Sublevels))
 	e.Gauge("store_memtable_bytes", "Memory used by memtables.", float64(m.MemTableBytes))
 	e.Gauge("store_disk_bytes", "Disk space used by the storage engine.", float64(m.DiskBytes))
+	e.Flag("store_encrypted", "Whether the store is encrypted. The label is the ID of its store key.",
+		m.KeyID != "", Label{"key_id", m.KeyID})
 	e.Flag("store_read_only", "Whether new data is rejected because free disk space is below --reserve.", m.ReadOnly)
 }
 

@@ -47,6 +47,7 @@ type Config struct {
 	Node         ids.NodeID
 	ReserveBytes int64
 	Newest       version.Cluster
+	StoreKeyID   string // empty for a plain store
 	Dial         func(addr string) (*grpc.ClientConn, error)
 	Now          func() time.Time
 	Sleep        func(context.Context, time.Duration)
@@ -86,7 +87,7 @@ func NewAttempt(cfg Config, cause string) (*Attempt, error) {
 		cfg.Node != 0 && cfg.Node != m.Node && !slices.Contains(r.Replaced, cfg.Node) {
 		return nil, fmt.Errorf("the directory belongs to %v of cluster %016x, which --node or --cluster contradicts", m.Node, m.Cluster)
 	}
-	r.Members, r.Cause = m, cause
+	r.Members, r.Cause, r.StoreKeyID = m, cause, cfg.StoreKeyID
 	a := &Attempt{cfg, r}
 	return a, a.checkLimits()
 }

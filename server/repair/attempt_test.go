@@ -145,7 +145,7 @@ func TestACrashAtAnyStepOfARepairIsSafe(t *testing.T) {
 		before, err := Load(dir)
 		must(t, err)
 		seen[before.Stage] = true
-		r, err := Resume(dir)
+		r, err := Resume(dir, nil)
 		must(t, err)
 		old := "data"
 		if r.MustJoin() {

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/store"
+	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
 // stage is the last completed step of a repair. The package comment describes the steps.
@@ -37,6 +38,8 @@ type Record struct {
 	// the damaged files in store.DamagedDir.
 	Granted  time.Time `json:"granted,omitzero"`
 	SetAside string    `json:"set_aside,omitempty"`
+	// StoreKeyID is set if the damaged store is encrypted, so that its successor is too.
+	StoreKeyID string `json:"store_key_id,omitempty"`
 	// Replaced lists the earlier nodes of this directory.
 	Replaced []ids.NodeID `json:"replaced,omitempty"`
 }
@@ -90,9 +93,13 @@ func encode(v any) []byte {
 }
 
 // Resume completes the move of an interrupted repair, and returns the record. It must be called
-// before the store is opened, even if self-repair is off.
-func Resume(dir store.Directory) (Record, error) {
+// before the store is opened, even if self-repair is off. It changes nothing if the keys do not
+// suit the damaged store.
+func Resume(dir store.Directory, keys encfs.Keys) (Record, error) {
 	r, err := Load(dir)
+	if err == nil {
+		err = r.checkKeys(dir, keys)
+	}
 	if err != nil || r.Stage != stageGranted {
 		return r, err
 	}
@@ -110,6 +117,14 @@ func Resume(dir store.Directory) (Record, error) {
 	}
 	err = r.move(dir)
 	return r, err
+}
+
+// checkKeys stands in for the store's own check, from the grant until the new store exists.
+func (r Record) checkKeys(dir store.Directory, keys encfs.Keys) error {
+	if r.Stage == stageGranted || r.Stage == stageMoved && !dir.HasStore() {
+		return store.CheckKey(dir.Path, r.StoreKeyID, keys)
+	}
+	return nil
 }
 
 // move sets the damaged files aside. REQUIRES: the grant is recorded, and the directory is locked.

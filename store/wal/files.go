@@ -9,6 +9,8 @@ import (
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
 // files manages a log's segment files.
@@ -50,7 +52,14 @@ func (f *files) create(number uint32) (vfs.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := f.syncDir(); err != nil {
+	// Otherwise a crash could keep records and lose the header, which would look like damage.
+	if _, encrypted := encfs.Raw(f.fs); encrypted {
+		err = file.SyncData()
+	}
+	if err == nil {
+		err = f.syncDir()
+	}
+	if err != nil {
 		return nil, errors.Join(err, file.Close())
 	}
 	return file, nil

@@ -1,12 +1,14 @@
 package wal
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
 // Record is a record that Open replays.
@@ -53,20 +55,19 @@ func (l *Log) replay(h Handler) error {
 	}
 	var left []uint32 // segments past the end, which hold only unsynced data
 	var end uint32    // first segment with an unreadable or missing record, or 0
-	var data []byte
+	var s scanner
 	for i, number := range numbers {
 		if i > 0 && number != numbers[i-1]+1 {
 			return fmt.Errorf("%w: %s is missing", ErrDamaged, l.files.path(numbers[i-1]+1))
 		}
-		if data, err = l.load(number, data, i == len(numbers)-1); err != nil {
+		if s, err = l.load(number, s.data, i == len(numbers)-1); err != nil {
 			return err
 		}
-		s := scanner{number: number, data: data}
 		first, _, more, ok := s.next()
 		if len(left) == 0 && ok && (first == l.next || i == 0) {
 			l.next = first
-			l.files.list = append(l.files.list, segment{number: number, size: int64(len(data))})
-			l.size.Add(int64(len(data)))
+			l.files.list = append(l.files.list, segment{number: number, size: int64(len(s.data))})
+			l.size.Add(int64(len(s.data)))
 			l.end.Segment = number
 			if err := h.Header(number, more); err != nil {
 				return err
@@ -106,24 +107,35 @@ func (l *Log) replay(h Handler) error {
 // load reads a segment into buf, growing it if necessary. The newest segment may hold records that
 // were written before the process was killed or a sync failed. Replay relies on them, so load first
 // makes sure that they are on disk. Older segments were synced before their successor was created.
-func (l *Log) load(number uint32, buf []byte, newest bool) (data []byte, err error) {
+func (l *Log) load(number uint32, buf []byte, newest bool) (s scanner, err error) {
+	path := l.files.path(number)
 	if newest {
-		if err := revalidate(l.o.FS, l.files.path(number)); err != nil {
-			return nil, err
+		raw, _ := encfs.Raw(l.o.FS) // revalidate compares with what the descriptor reads
+		if err := revalidate(raw, path); err != nil {
+			return s, err
 		}
 	}
-	f, err := l.o.FS.Open(l.files.path(number))
+	f, err := l.o.FS.Open(path)
 	if err != nil {
-		return nil, err
+		return s, err
 	}
-	defer func() { err = errors.Join(err, f.Close()) }()
+	s, err = scan(f, number, buf)
+	if err = errors.Join(err, f.Close()); err != nil {
+		return s, fmt.Errorf("read %s: %w", path, err)
+	}
+	return s, nil
+}
+
+// scan reads a whole segment into buf, growing it if necessary. After an error, the scanner holds
+// the part that was read.
+func scan(f vfs.File, number uint32, buf []byte) (scanner, error) {
 	info, err := f.Stat()
 	if err != nil {
-		return nil, err
+		return scanner{number: number}, err
 	}
-	data = slices.Grow(buf[:0], int(info.Size()))[:info.Size()]
-	_, err = io.ReadFull(f, data)
-	return data, err
+	data := slices.Grow(buf[:0], int(info.Size()))[:info.Size()]
+	n, used, err := encfs.ReadFull(f, data)
+	return scanner{number: number, data: data[:n], used: used}, err
 }
 
 func (l *Log) replaySegment(s *scanner, h Handler) error {
@@ -147,6 +159,7 @@ func (l *Log) replaySegment(s *scanner, h Handler) error {
 type scanner struct {
 	number uint32
 	data   []byte
+	used   int // no record starts at or after this offset, because only zeros were stored there
 	at     int
 }
 
@@ -167,9 +180,7 @@ func (s *scanner) next() (n, durable uint64, body []byte, ok bool) {
 }
 
 // empty reports whether only zeros remain.
-func (s *scanner) empty() bool {
-	return len(bytes.TrimLeft(s.data[min(s.at, len(s.data)):], "\x00")) == 0
-}
+func (s *scanner) empty() bool { return s.at >= s.used }
 
 // maxNumber is an upper bound on record numbers, used to rule out invalid headers.
 const maxNumber = 1 << 44
@@ -177,9 +188,7 @@ const maxNumber = 1 << 44
 // search looks for valid records after an unreadable position. It returns the highest durable
 // number among them, and the number of the record that carries it.
 func (s *scanner) search() (n, durable uint64) {
-	// No record starts in the zeros at the end of a segment.
-	used := len(bytes.TrimRight(s.data, "\x00"))
-	for s.at+recordHeader <= len(s.data) && s.at < used {
+	for s.at+recordHeader <= len(s.data) && s.at < s.used {
 		// Check that the header is plausible first. Few offsets pass, so this avoids most checksum
 		// computations.
 		rest := s.data[s.at:]

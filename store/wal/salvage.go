@@ -1,11 +1,9 @@
 package wal
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"math"
 	"slices"
@@ -54,7 +52,7 @@ type salvager struct {
 
 	durable uint64            // all records up to this one were synced
 	firsts  map[uint32]uint64 // first record of each segment with a readable header
-	data    []byte
+	buf     []byte
 	next    uint64 // expected record, or 0 before the first
 	last    uint32 // segment of the last readable record or header
 }
@@ -66,8 +64,7 @@ func (s *salvager) run() error {
 	}
 	s.firsts = map[uint32]uint64{}
 	for _, number := range numbers {
-		_ = s.load(number) // the second pass reports errors
-		sc := scanner{number: number, data: s.data}
+		sc, _ := s.load(number) // the second pass reports errors
 		for at, ok := sc.seek(); ok; at, ok = sc.seek() {
 			n, durable, _, _ := sc.next()
 			if s.durable = max(s.durable, durable); at == 0 {
@@ -94,37 +91,29 @@ func (s *salvager) run() error {
 
 func (s *salvager) hasHeader(segment uint32) bool { return s.firsts[segment] != 0 }
 
-// load reads a segment from the disk. After an error, s.data holds the part that was read.
-func (s *salvager) load(number uint32) (err error) {
-	s.data = s.data[:0]
+// load reads a segment from the disk. After an error, the scanner holds the part that was read.
+func (s *salvager) load(number uint32) (sc scanner, err error) {
 	f, err := s.files.fs.Open(s.files.path(number))
 	if err != nil {
-		return err
+		return sc, err
 	}
-	defer func() { err = errors.Join(err, f.Close()) }()
-	info, err := f.Stat()
-	if err == nil {
-		err = Evict(f)
+	if err = Evict(f); err == nil {
+		sc, err = scan(f, number, s.buf)
+		s.buf = sc.data
 	}
-	if err != nil {
-		return err
-	}
-	s.data = slices.Grow(s.data, int(info.Size()))[:info.Size()]
-	n, err := io.ReadFull(f, s.data)
-	s.data = s.data[:n]
-	return err
+	return sc, errors.Join(err, f.Close())
 }
 
 // segment passes on the readable records of one segment that are numbered below limit.
 func (s *salvager) segment(number uint32, limit uint64) error {
-	switch err := s.load(number); {
+	sc, err := s.load(number)
+	switch {
 	case s.live && errors.Is(err, fs.ErrNotExist):
 		s.next = 0
 		return nil
 	case err != nil:
 		s.lost(Gap{number, err})
 	}
-	sc := scanner{number: number, data: s.data}
 	at, ok := sc.seek()
 	if !ok && limit != math.MaxUint64 && s.next == 0 {
 		s.lost(Gap{number, fmt.Errorf("%w: no record is readable", ErrDamaged)})
@@ -174,7 +163,6 @@ func (s *salvager) skipTo(n uint64, at Position) {
 
 // seek moves to the next valid record, skipping unreadable bytes, and returns its offset.
 func (s *scanner) seek() (at int, ok bool) {
-	used := -1 // no record starts in the zeros at the end of a segment
 	for ; s.at+recordHeader <= len(s.data); s.at++ {
 		// Check that the header is plausible first, which avoids most checksum computations.
 		rest := s.data[s.at:]
@@ -184,10 +172,7 @@ func (s *scanner) seek() (at int, ok bool) {
 				return s.at, true
 			}
 		}
-		if used < 0 {
-			used = len(bytes.TrimRight(s.data, "\x00"))
-		}
-		if s.at >= used {
+		if s.empty() {
 			break
 		}
 	}

@@ -7,7 +7,8 @@ import "github.com/cockroachdb/pebble/v2/vfs"
 // writes are small, the log writes zeros ahead of the records, and a single sync clears the marks
 // of many blocks. Large writes skip this, because they are limited by disk bandwidth.
 //
-// Preallocated blocks read as zeros either way, so crash recovery is unaffected.
+// Preallocated blocks read as zeros either way, so crash recovery is unaffected. An encrypted file
+// stores these zeros unencrypted for the same reason.
 
 const (
 	// smallWrite is the mean write size below which zeros are written ahead.

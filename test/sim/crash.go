@@ -9,6 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/flotilla-kv/flotilla/store"
+	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
 // powerCut is the panic value that unwinds the stack when a machine loses power mid-event. It is
@@ -103,7 +104,12 @@ func (n *node) tearJournal(disk *vfs.MemFS) error {
 		}
 		// The journal syncs each segment before it creates the next, so only one can be torn.
 		if i == len(segments)-1 || chance(n.sim.tearRand, 0.5) {
-			return writeSynced(disk, path, n.tear(data, synced))
+			header := 0
+			if n.storeKeys() != nil {
+				header = encfs.HeaderBytes // it is synced before the first record
+			}
+			torn := n.tear(data[header:], max(synced-header, 0))
+			return writeSynced(disk, path, data[:header+len(torn)])
 		}
 		if err := writeSynced(disk, path, data); err != nil {
 			return err

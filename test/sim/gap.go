@@ -9,6 +9,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/rpc"
 	"github.com/flotilla-kv/flotilla/store"
+	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
 // gap describes a disk rollback that no node can detect. Two conditions must hold. First, the
@@ -42,13 +43,15 @@ func (s *Sim) leaders() map[ids.RangeID]process {
 
 // findGap compares a disk with the older copy that replaces it, and records which ranges lose log
 // entries. It returns nil if the store itself detects the rollback.
-func (w *rollback) findGap(held, back *vfs.MemFS, leaders map[ids.RangeID]process) *gap {
-	_, before, err := readLogs(held)
+func (w *rollback) findGap(
+	held, back *vfs.MemFS, keys encfs.Keys, leaders map[ids.RangeID]process,
+) *gap {
+	_, before, err := readLogs(held, keys)
 	if err != nil {
 		w.sim.fail("read the disk before its rollback: %v", err)
 		return nil
 	}
-	position, after, err := readLogs(back)
+	position, after, err := readLogs(back, keys)
 	if err != nil {
 		return nil
 	}
@@ -82,9 +85,11 @@ func (g *gap) explains(w *rollback) bool {
 }
 
 // readLogs returns a store's position and each log's last index, from a copy of the disk.
-func readLogs(disk *vfs.MemFS) (position uint64, ends map[ids.RangeID]uint64, err error) {
+func readLogs(
+	disk *vfs.MemFS, keys encfs.Keys,
+) (position uint64, ends map[ids.RangeID]uint64, err error) {
 	s, err := store.Open(store.Options{
-		Dir: "store", FS: disk.CrashClone(vfs.CrashCloneCfg{}), Simulated: true,
+		Dir: "store", FS: disk.CrashClone(vfs.CrashCloneCfg{}), Simulated: true, Keys: keys,
 		Random: func() uint64 { return 1 },
 	})
 	if err != nil {

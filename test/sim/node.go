@@ -158,7 +158,7 @@ func (n *node) syncLatency() time.Duration {
 func (n *node) boot() error {
 	n.incarnation++
 	s, err := store.Open(store.Options{
-		Dir: "store", FS: n.fs, Create: true, Simulated: true,
+		Dir: "store", FS: n.fs, Create: true, Simulated: true, Keys: n.storeKeys(),
 		CacheBytes: 4 << 20, MemTableBytes: 4 << 20, EntryCacheBytes: 1 << 20,
 		SnapshotInMemoryBytes: n.sim.options.SnapshotInMemoryBytes,
 		Logger:                n.sim.logger(n.id), Random: n.rand.Uint64,

@@ -171,7 +171,7 @@ func (w *rollback) restore(n *node, kind rollbackKind, disk *vfs.MemFS, apart *n
 			return
 		}
 	}
-	w.gap = w.findGap(n.fs, disk, leaders)
+	w.gap = w.findGap(n.fs, disk, n.storeKeys(), leaders)
 	w.node, n.fs = n, disk
 	s.count("disk_rollbacks")
 	s.count("disk_rollbacks_" + kind.String())

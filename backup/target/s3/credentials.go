@@ -1,15 +1,15 @@
 package s3
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"os/exec"
 	"time"
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
+
+	"github.com/flotilla-kv/flotilla/internal/secretcmd"
 )
 
 // findCredentials chooses the source of credentials. It runs no process and sends no request, so
@@ -46,7 +46,6 @@ func (p profile) hasKeys() bool {
 }
 
 const (
-	processTimeout = time.Minute
 	// refreshEvery is the time after which keys without an expiry are read again.
 	refreshEvery = 10 * time.Second
 )
@@ -66,7 +65,7 @@ func (c *profileCredentials) Retrieve() (credentials.Value, error) {
 		SessionToken: p.get("aws_session_token"),
 	}
 	if !p.hasKeys() {
-		if v, err = runCredentialProcess(splitWords(p["credential_process"])); err != nil {
+		if v, err = runCredentialProcess(p["credential_process"]); err != nil {
 			return credentials.Value{}, err
 		}
 	}
@@ -85,24 +84,14 @@ func (c *profileCredentials) RetrieveWithCredContext(
 	return c.Retrieve()
 }
 
-func runCredentialProcess(args []string) (v credentials.Value, err error) {
+func runCredentialProcess(line string) (v credentials.Value, err error) {
+	args := secretcmd.SplitWords(line)
 	if len(args) == 0 {
 		return v, errors.New("the AWS profile has lost its keys: check the shared credentials file")
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), processTimeout)
-	defer cancel()
-	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-	cmd.WaitDelay = time.Second // its children may keep the output open
-	out, err := cmd.Output()
-	exit, exited := errors.AsType[*exec.ExitError](err)
-	switch {
-	case ctx.Err() != nil:
-		return v, fmt.Errorf("credential_process %s did not finish within %v", args[0], processTimeout)
-	case exited:
-		return v, fmt.Errorf("credential_process %s failed with %v: %.200q", args[0], err,
-			bytes.TrimSpace(exit.Stderr))
-	case err != nil && !errors.Is(err, exec.ErrWaitDelay):
-		return v, fmt.Errorf("credential_process: %v", err)
+	switch out, err := secretcmd.Run(context.Background(), line); {
+	case err != nil:
+		return v, fmt.Errorf("credential_process %w", err)
 	case json.Unmarshal(out, &v) != nil || v.AccessKeyID == "" || v.SecretAccessKey == "":
 		return v, fmt.Errorf("credential_process %s must print JSON with AccessKeyId and SecretAccessKey", args[0])
 	}

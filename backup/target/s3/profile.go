@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	"gopkg.in/ini.v1"
+
+	"github.com/flotilla-kv/flotilla/internal/secretcmd"
 )
 
 // profile holds the settings of an AWS profile. The client library reads only its credentials.
@@ -99,7 +101,7 @@ func unindent(data []byte) (out []byte) {
 // add copies the settings of the sections with a name, and returns the number of those sections.
 func (p profile) add(file *ini.File, name string) (found int) {
 	for _, section := range file.Sections() {
-		if strings.Join(splitWords(section.Name()), " ") != name {
+		if strings.Join(secretcmd.SplitWords(section.Name()), " ") != name {
 			continue
 		}
 		found++
@@ -117,31 +119,4 @@ func (p profile) add(file *ini.File, name string) (found int) {
 // get returns a setting without quotes. One that is specific to S3 takes precedence.
 func (p profile) get(name string) string {
 	return strings.Trim(cmp.Or(p["s3."+name], p["s3api."+name], p[name]), `"'`)
-}
-
-// splitWords splits at spaces outside quotes. A backslash escapes a space or a quote, and is
-// otherwise literal, as in a Windows path.
-func splitWords(text string) (words []string) {
-	var word []byte
-	var quote byte
-	begun := false
-	for i := 0; i < len(text); i++ {
-		switch c := text[i]; {
-		case c == '\\' && quote != '\'' && i+1 < len(text) && strings.IndexByte(` "'`, text[i+1]) >= 0:
-			i++
-			word, begun = append(word, text[i]), true
-		case quote != 0 && c == quote:
-			quote = 0
-		case quote == 0 && (c == '"' || c == '\''):
-			quote, begun = c, true
-		case quote != 0 || c != ' ' && c != '\t':
-			word, begun = append(word, c), true
-		case begun:
-			words, word, begun = append(words, string(word)), nil, false
-		}
-	}
-	if begun {
-		words = append(words, string(word))
-	}
-	return words
 }

@@ -160,6 +160,10 @@ func printNodes(a *cli.App, nodes []health.Node) error {
 	if dormant {
 		header += "\tLOADED\tDORMANT\tLOADS"
 	}
+	encrypted := slices.ContainsFunc(nodes, func(n health.Node) bool { return n.StoreKeyID != "" })
+	if encrypted {
+		header += "\tSTORE KEY"
+	}
 	return a.PrintTable(header, func(add func(string, ...any)) {
 		for _, n := range nodes {
 			free, optional := "-", ""
@@ -172,6 +176,9 @@ func printNodes(a *cli.App, nodes []health.Node) error {
 			}
 			if dormant {
 				optional += "\t" + nodeDormancy(&n)
+			}
+			if encrypted {
+				optional += "\t" + humanize.OrDash(n.StoreKeyID)
 			}
 			add("n%d\t%s\t%s\t%s\t%d\t%d\t%s\t%s\t%s\t%s%s", n.ID, n.Address,
 				humanize.OrDash(n.HTTPAddress), nodeState(&n), n.Replicas, n.Leaders,

@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/cmd/internal/storekey"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store"
@@ -48,6 +49,7 @@ directory, and also work if it is read-only or damaged.`,
 	cmd.PersistentFlags().StringVar(&s.data, "data", "", "data directory (default: FLOTILLA_DATA)")
 	cmd.PersistentFlags().StringVarP(&s.output, "output", "o", "table", "output format: table or json")
 	cli.SetChoices(cmd.PersistentFlags(), "output", "table", "json")
+	storekey.Register(cmd.PersistentFlags())
 	cmd.AddCommand(rangesCommand(s), logCommand(s), keysCommand(s), checkCommand(s),
 		exportCommand(s))
 	return cmd
@@ -72,7 +74,11 @@ func (s *session) run(cmd *cobra.Command, f func(context.Context) error) (err er
 	if err := s.parseFlags(); err != nil {
 		return err
 	}
-	if s.store, err = store.Inspect(s.data); err != nil {
+	keys, err := storekey.Load(cmd.Context(), cmd.Flags(), s.data)
+	if err != nil {
+		return err
+	}
+	if s.store, err = store.Inspect(s.data, keys); err != nil {
 		return err
 	}
 	s.out = bufio.NewWriterSize(cmd.OutOrStdout(), cli.OutputBuffer)

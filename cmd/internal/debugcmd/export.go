@@ -8,8 +8,6 @@ import (
 	"io"
 	"iter"
 	"math"
-	"os"
-	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -73,26 +71,8 @@ the other nodes, so a transaction over several ranges may be incomplete.`,
 	return cmd
 }
 
-// within reports whether path, which need not exist, is in a directory, also by way of links.
-func within(path, dir string) bool {
-	root, err := os.Stat(dir)
-	for err == nil {
-		if resolved, err := filepath.EvalSymlinks(path); err == nil {
-			path = resolved
-		}
-		if info, err := os.Stat(path); err == nil && os.SameFile(info, root) {
-			return true
-		}
-		if filepath.Dir(path) == path {
-			break
-		}
-		path = filepath.Dir(path)
-	}
-	return false
-}
-
 func (s *session) export(ctx context.Context, dir *target.Dir) error {
-	if within(dir.String(), s.data) {
+	if cli.Within(dir.String(), s.data) {
 		return cli.Usagef("%s is inside the data directory, which must not change: choose another place, preferably on another disk", dir)
 	}
 	if err := format.CheckEmpty(ctx, dir); err != nil {

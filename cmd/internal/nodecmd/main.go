@@ -28,6 +28,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/complete"
 	"github.com/flotilla-kv/flotilla/cmd/internal/debugcmd"
+	"github.com/flotilla-kv/flotilla/cmd/internal/storekey"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/server"
 )
@@ -119,7 +120,8 @@ func command() *cobra.Command {
 		return usageError{fmt.Errorf("%w%s (%s --help lists all flags)", err, hint,
 			cmd.CommandPath())}
 	})
-	root.AddCommand(startCommand(), debugcmd.Command(), versionCommand())
+	root.AddCommand(startCommand(), debugcmd.Command(), storekey.GenerateCommand(),
+		versionCommand())
 	cli.AcceptDays(root)
 	root.Version = versionText()
 	root.SetVersionTemplate("{{.Version}}\n")

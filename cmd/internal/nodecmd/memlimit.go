@@ -188,17 +188,27 @@ type memoryFollower struct {
 	flags    *pflag.FlagSet
 	cfg      server.Config // as the node started
 	explicit int64         // GOMEMLIMIT; see softLimit
-	limit    int64         // in effect; 0 if unknown
 	sizes    atomic.Pointer[server.MemorySizes]
+
+	mu      sync.Mutex // guards the rest, once the follower has started
+	limit   int64      // in effect; 0 if unknown
+	offHeap int64      // see server.Config.OnOffHeap
 }
 
-// followMemory returns a follower for a node whose cfg fits limit, and sets cfg.Resized.
+// followMemory returns a follower for a node whose cfg fits limit, and sets cfg.Resized and
+// cfg.OnOffHeap.
 func followMemory(
 	cfg *server.Config, root fs.FS, flags *pflag.FlagSet, limit int64,
 ) *memoryFollower {
 	m := &memoryFollower{root: root, flags: flags, cfg: *cfg, explicit: softLimit(), limit: limit}
 	m.sizes.Store(new(cfg.MemorySizes()))
 	cfg.Resized = func() server.MemorySizes { return *m.sizes.Load() }
+	cfg.OnOffHeap = func(delta int64) {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		m.offHeap += delta
+		m.apply()
+	}
 	return m
 }
 
@@ -211,7 +221,7 @@ func (m *memoryFollower) apply() (soft int64) {
 	c.MemTableBytes, c.CacheBytes = m.cfg.MemTableBytes, min(c.CacheBytes, m.cfg.CacheBytes)
 	m.sizes.Store(new(c.MemorySizes()))
 	if soft = m.explicit; m.limit > 0 {
-		heap := heapLimit(m.limit, &c, engineIsOffHeap)
+		heap := heapLimit(max(m.limit-m.offHeap, m.limit/2), &c, engineIsOffHeap)
 		soft = min(soft, heap-heap/headroomShare)
 		debug.SetMemoryLimit(soft)
 	}
@@ -239,6 +249,8 @@ func (m *memoryFollower) run(ctx context.Context) {
 		// A file that could not be read looks like a higher limit, so that must be seen twice.
 		now := memoryLimit(m.root)
 		limit := min(now, previous)
+		m.mu.Lock()
+		defer m.mu.Unlock()
 		if previous = now; limit == 0 || limit == m.limit {
 			return
 		}

@@ -1,0 +1,5 @@
+//go:build !unix
+
+package storekey
+
+func preventCoreDumps() error { return nil }

@@ -1,0 +1,87 @@
+// Package secretcmd runs a command that prints a secret, such as the client of a key service.
+package secretcmd
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+	"strings"
+	"time"
+)
+
+const (
+	timeout        = time.Minute
+	maxOutputBytes = 1 << 20
+)
+
+// Run runs a command line without a shell, and returns its standard output. The error begins with
+// the name of the program, and never quotes the arguments or the standard output.
+func Run(ctx context.Context, line string) ([]byte, error) {
+	args := SplitWords(line)
+	if len(args) == 0 {
+		return nil, errors.New("is empty")
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("did not finish within %v", timeout))
+	defer cancel()
+	var stdout, stderr limitedBuffer
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+	cmd.WaitDelay = time.Second // its children may keep the output open
+	err := cmd.Run()
+	_, exited := errors.AsType[*exec.ExitError](err)
+	switch {
+	case ctx.Err() != nil:
+		return nil, fmt.Errorf("%s %w", args[0], context.Cause(ctx))
+	case stdout.full || stderr.full:
+		return nil, fmt.Errorf("%s printed more than %d bytes", args[0], maxOutputBytes)
+	case exited:
+		return nil, fmt.Errorf("%s failed with %v: %.200q", args[0], err, bytes.TrimSpace(stderr.data))
+	case err != nil && !errors.Is(err, exec.ErrWaitDelay):
+		return nil, fmt.Errorf("%s cannot be run: %v", args[0], err)
+	}
+	return stdout.data, nil
+}
+
+// limitedBuffer fails once it is full, which closes the command's pipe.
+type limitedBuffer struct {
+	data []byte
+	full bool
+}
+
+// Write implements io.Writer.
+func (b *limitedBuffer) Write(p []byte) (int, error) {
+	if b.full = len(b.data)+len(p) > maxOutputBytes; b.full {
+		return 0, bytes.ErrTooLarge
+	}
+	b.data = append(b.data, p...)
+	return len(p), nil
+}
+
+// SplitWords splits at spaces outside quotes. A backslash escapes a space or a quote, and is
+// otherwise literal, as in a Windows path.
+func SplitWords(text string) (words []string) {
+	var word []byte
+	var quote byte
+	begun := false
+	for i := 0; i < len(text); i++ {
+		switch c := text[i]; {
+		case c == '\\' && quote != '\'' && i+1 < len(text) && strings.IndexByte(` "'`, text[i+1]) >= 0:
+			i++
+			word, begun = append(word, text[i]), true
+		case quote != 0 && c == quote:
+			quote = 0
+		case quote == 0 && (c == '"' || c == '\''):
+			quote, begun = c, true
+		case quote != 0 || c != ' ' && c != '\t':
+			word, begun = append(word, c), true
+		case begun:
+			words, word, begun = append(words, string(word)), nil, false
+		}
+	}
+	if begun {
+		words = append(words, string(word))
+	}
+	return words
+}

@@ -1,0 +1,25 @@
+package sim
+
+import (
+	"fmt"
+
+	"github.com/flotilla-kv/flotilla/internal/invariant"
+	"github.com/flotilla-kv/flotilla/store/encfs"
+)
+
+// storeKeys returns the keys of the node's store. The seed decides whether it is encrypted, without
+// drawing a random number. An encrypted node rotates its key at each start. It keeps all keys,
+// because its disk may be rolled back.
+func (n *node) storeKeys() encfs.Keys {
+	if n.sim.options.Seed>>(n.id%4)&1 == 0 {
+		return nil
+	}
+	const count = 3
+	var text []byte
+	for i := range count {
+		text = fmt.Appendf(text, "%064x\n", (int(n.incarnation)+i)%count)
+	}
+	keys, err := encfs.ParseKeys(text)
+	invariant.Check(err == nil, "store keys: %v", err)
+	return keys
+}
