@@ -193,6 +193,7 @@ EXHAUSTIVE := ^Test(A?PowerCutAtAnyWrite|SuggestionsAreNever)
 .PHONY: test-exhaustive
 test-exhaustive: ## a power cut at every write of a store, and every short misspelling of a command
 	$(GO) test -vet=off -run '$(EXHAUSTIVE)' ./store ./cmd/internal/rootcmd
+	$(GO) test -vet=off -run '$(EXHAUSTIVE)' ./store -store.encrypted
 
 # The tests' heaps are small, so the default GOGC would collect garbage almost continuously.
 .PHONY: test-unit
@@ -200,6 +201,7 @@ test-unit: ## unit tests, and tests with nodes in one process
 	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
 	GOGC=300 $(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m -skip '$(EXHAUSTIVE)' \
 	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)')
+	GOGC=300 $(GO) test -vet=off -parallel $(PARALLEL) -skip '$(EXHAUSTIVE)' ./store -store.encrypted
 	$(GO) test -vet=off -tags faultclock ./internal/hlc/osclock
 
 .PHONY: test-manual

@@ -16,12 +16,12 @@ import (
 // flipAt flips one bit of a file, at the position where marker occurs. A second call restores it.
 func flipAt(t *testing.T, fs vfs.FS, path, marker string) {
 	t.Helper()
-	data := readFile(t, fs, path)
-	at := bytes.Index(data, []byte(marker))
+	data, contents := readFile(t, fs, path), readFile(t, decrypted(fs), path)
+	at := bytes.Index(contents, []byte(marker))
 	if at < 0 {
 		t.Fatalf("%s does not hold the marker", path)
 	}
-	at += len(marker)
+	at += len(marker) + len(data) - len(contents) // an encrypted file has a header
 	f, err := fs.OpenReadWrite(path, vfs.WriteCategoryUnspecified)
 	must(t, err)
 	_, err = f.WriteAt([]byte{data[at] ^ 0x40}, int64(at))

@@ -74,6 +74,7 @@ func rawContents(t *testing.T, fs vfs.FS) map[string]string {
 func destroySlots(t *testing.T, fs vfs.FS, path string, slots ...int) {
 	t.Helper()
 	data := readFile(t, fs, path)
+	data = append(data, make([]byte, max(encfs.HeaderBytes-len(data), 0))...)
 	for _, slot := range slots {
 		copy(data[slot*encfs.HeaderBytes/2:], bytes.Repeat([]byte{0xa5}, encfs.HeaderBytes/2))
 	}
@@ -97,7 +98,7 @@ func TestTheWrongKeysChangeNothingAndAreNotCorruption(t *testing.T) {
 	damages := map[string]func(disk *vfs.MemFS){
 		"intact": func(*vfs.MemFS) {},
 		"without identity files": func(disk *vfs.MemFS) {
-			must(t, errors.Join(disk.Remove("data/"+identityFile(0)), disk.Remove("data/"+identityFile(1))))
+			must(t, errors.Join(disk.RemoveAll("data/"+identityFile(0)), disk.RemoveAll("data/"+identityFile(1))))
 		},
 		"without an engine":   func(disk *vfs.MemFS) { must(t, disk.RemoveAll("data/"+engineDir)) },
 		"with a damaged slot": func(disk *vfs.MemFS) { destroySlots(t, disk, newestFile(t, disk, "", ".sst"), 0) },
@@ -196,9 +197,11 @@ func TestARotationSurvivesAPowerCutAtEveryWrite(t *testing.T) {
 	fillPlanted(t, disk, keysOf(1))
 	disk = clone(disk)
 	aside := Directory{disk, "data/" + DamagedDir + "/old"}
-	writes := 2 * (len(aside.sealedFiles()) + len(Directory{disk, "data"}.sealedFiles()))
+	// Pebble does not sync its empty marker files, so the crash has taken their headers.
+	sealedAside := checkHeaders(disk, keysOf(1), aside.sealedFiles()).opened
+	writes := 2 * (sealedAside + checkHeaders(disk, keysOf(1), Directory{disk, "data"}.sealedFiles()).opened)
 	cuts := cutsOfRotation(t, disk)
-	if len(cuts) != writes {
+	if len(cuts) != writes || sealedAside < 5 {
 		t.Fatalf("%d writes, want %d", len(cuts), writes)
 	}
 	for i, cut := range cuts {
@@ -214,7 +217,7 @@ func TestARotationSurvivesAPowerCutAtEveryWrite(t *testing.T) {
 		}
 		wantPlanted(t, rotated, keysOf(2))
 		h := checkHeaders(rotated, keysOf(2), aside.sealedFiles())
-		if h.opened != len(aside.sealedFiles()) || len(h.stale) > 0 {
+		if h.opened != sealedAside || len(h.stale) > 0 {
 			t.Fatalf("the store that was set aside is not rotated: %+v", h)
 		}
 	}

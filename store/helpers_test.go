@@ -59,6 +59,9 @@ func testKeys() encfs.Keys {
 	return nil
 }
 
+// decrypted returns the files as the store sees them.
+func decrypted(fs vfs.FS) vfs.FS { return encfs.Wrap(fs, "data", testKeys()) }
+
 func testOptions(fs vfs.FS) Options {
 	return Options{
 		Dir: "data", FS: fs, Create: true, CacheBytes: 4 << 20, MemTableBytes: 1 << 20,

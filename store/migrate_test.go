@@ -26,7 +26,7 @@ import (
 // firstRelease creates a store in the first release's layout. The writes go to Pebble's WAL.
 func firstRelease(t *testing.T, fs vfs.FS, write func(*pebble.Batch)) {
 	t.Helper()
-	s := &Store{o: testOptions(fs).withDefaults(), fs: fs}
+	s := &Store{o: plainOptions(fs).withDefaults(), fs: fs}
 	must(t, makeDirs(fs, s.path(engineDir)))
 	o := s.pebbleOptions()
 	o.DisableWAL = false
@@ -79,7 +79,7 @@ func TestAPowerCutAtAnyWriteOfAMigrationLosesNothing(t *testing.T) {
 	var mu sync.Mutex
 	var cuts []*vfs.MemFS
 	r := rand.New(rand.NewPCG(3, 4))
-	o := testOptions(errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
+	o := plainOptions(errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		mu.Lock()
 		defer mu.Unlock()
 		if op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
@@ -100,7 +100,7 @@ func TestAPowerCutAtAnyWriteOfAMigrationLosesNothing(t *testing.T) {
 			continue // checking every crash image takes minutes under the race detector
 		}
 		for range 2 {
-			s, err := Open(testOptions(cut))
+			s, err := Open(plainOptions(cut))
 			if err != nil {
 				t.Fatalf("cut %d of %d: %v", i, len(cuts), err)
 			}
@@ -121,7 +121,7 @@ func TestAMigrationKeepsTheGapOfADamagedLog(t *testing.T) {
 		oldLog(t, b, 1, entryID{4, 2}, append(entries(5, 8, 3), entries(10, 12, 3)...))
 		oldLog(t, b, 2, entryID{4, 2}, entries(5, 8, 3))
 	})
-	s := mustOpen(t, testOptions(mem))
+	s := mustOpen(t, plainOptions(mem))
 	if g, err := s.Log().Group(1); err == nil {
 		t.Errorf("the log of entries 5 to 8 and 10 to 12 now ends at %d", g.last())
 	}
@@ -138,16 +138,16 @@ func TestAMigratedStoreIsNotMigratedAgain(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	firstRelease(t, mem, func(b *pebble.Batch) { oldLog(t, b, 1, entryID{4, 2}, entries(5, 8, 3)) })
 	before := mem.CrashClone(vfs.CrashCloneCfg{})
-	must(t, mustOpen(t, testOptions(mem)).Close())
+	must(t, mustOpen(t, plainOptions(mem)).Close())
 	after := mem.CrashClone(vfs.CrashCloneCfg{})
 	must(t, writeFile(mem, "data/IDENTITY-B", readFile(t, before, "data/IDENTITY-B")))
 	must(t, mem.Remove("data/IDENTITY-A"))
-	_, err := Open(testOptions(mem))
+	_, err := Open(plainOptions(mem))
 	wantError(t, err, ErrRolledBack)
 	for i := range uint64(2) {
 		must(t, writeFile(mem, "data/"+identityFile(i), readFile(t, after, "data/"+identityFile(i))))
 	}
-	s := mustOpen(t, testOptions(mem))
+	s := mustOpen(t, plainOptions(mem))
 	if g := mustGroup(t, s, 1); g.last() != 8 {
 		t.Errorf("the log ends at %d", g.last())
 	}
@@ -161,8 +161,15 @@ func TestNewStoreIgnoresAnInterruptedMigration(t *testing.T) {
 	firstRelease(t, mem, func(*pebble.Batch) {})
 	must(t, makeDirs(mem, "data/"+newJournalDir))
 	must(t, writeFile(mem, "data/"+creatingFile, nil))
-	must(t, mustOpen(t, testOptions(mem)).Close())
+	must(t, mustOpen(t, plainOptions(mem)).Close())
 	if _, err := mem.Stat("data/" + newJournalDir); !errors.Is(err, fs.ErrNotExist) {
 		t.Error("the migration's journal was not removed")
 	}
+}
+
+// plainOptions is for stores of the first release, which are never encrypted.
+func plainOptions(fs vfs.FS) Options {
+	o := testOptions(fs)
+	o.Keys = nil
+	return o
 }

@@ -99,6 +99,7 @@ func readFile(t *testing.T, fs vfs.FS, path string) []byte {
 
 func flip(t *testing.T, fs vfs.FS, path string, percent int) {
 	t.Helper()
+	fs = decrypted(fs)
 	data := readFile(t, fs, path)
 	data[len(data)*percent/100] ^= 0x40
 	must(t, writeFile(fs, path, data))

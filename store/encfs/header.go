@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"errors"
-	"fmt"
 	"hash/crc32"
 	"io"
 )
@@ -65,7 +64,7 @@ func (keys Keys) readSlot(f io.ReaderAt, index int) slot {
 	n, err := f.ReadAt(b, int64(index)*blockBytes)
 	switch {
 	case n < slotBytes && !errors.Is(err, io.EOF):
-		return slot{err: fmt.Errorf("read the encryption header: %w", err)}
+		return slot{err: err}
 	case n < slotBytes, string(b[:versionAt]) != magic,
 		binary.BigEndian.Uint32(b[checksumAt:]) != checksum(b):
 		return slot{err: ErrDamaged}

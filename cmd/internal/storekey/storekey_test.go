@@ -1,0 +1,69 @@
+package storekey
+
+import (
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/spf13/pflag"
+
+	"github.com/flotilla-kv/flotilla/store/encfs"
+)
+
+func generate(args ...string) error {
+	cmd := GenerateCommand()
+	cmd.SetArgs(args)
+	cmd.SetErr(io.Discard)
+	cmd.SilenceUsage = true
+	return cmd.Execute()
+}
+
+func TestWhereKeysComeFrom(t *testing.T) {
+	dir := t.TempDir()
+	t.Chdir(dir)
+	for _, path := range []string{"my key", "data/key"} {
+		if err := generate(path); err != nil {
+			t.Fatal(err)
+		}
+	}
+	text, _ := os.ReadFile("my key")
+	want, _ := encfs.ParseKeys(text)
+	secret := strings.Split(string(text), "\n")[1]
+	if err := generate("my key"); !strings.Contains(fmt.Sprint(err), "exists") {
+		t.Errorf("a second key in the same file: %v", err)
+	}
+	if info, _ := os.Stat("my key"); info.Mode().Perm() != 0o600 {
+		t.Errorf("the key has mode %v", info.Mode())
+	}
+	_ = os.WriteFile("short", []byte(secret[:40]), 0o600)
+	_ = os.Symlink("data/key", "link")
+	for _, c := range [][2]string{
+		{"--store-key=my key", ""},
+		{"--store-key-command=cat 'my key'", ""},
+		{"--store-key=", "is empty"},
+		{"--store-key-command=", "is empty"},
+		{"--store-key=absent", "no such file"},
+		{"--store-key=" + secret, "not the key itself"},
+		{"--store-key-command=" + secret, "not the key itself"},
+		{"--store-key=short", "line 1 is not a key"},
+		{"--store-key=/dev/zero", "too large"},
+		{"--store-key=link", "inside the data directory"},
+		{"--store-key=" + filepath.Join(dir, "data/key"), "inside the data directory"},
+		{"--store-key-command=cat short", "line 1 is not a key"},
+		{"--store-key-command=cat 'my key' absent", "exit status 1"},
+		{"--store-key-command=yes", "printed more than"},
+		{"--store-key-command=true", "has no key"},
+	} {
+		fs := pflag.NewFlagSet("", pflag.PanicOnError)
+		Register(fs)
+		_ = fs.Parse(c[:1])
+		keys, err := Load(t.Context(), fs, "data")
+		if c[1] == "" && (err != nil || keys.ID() != want.ID()) ||
+			c[1] != "" && !strings.Contains(fmt.Sprint(err), c[1]) || strings.Contains(fmt.Sprint(err), secret[:20]) {
+			t.Errorf("%s: got %v, %v", c[0], keys, err)
+		}
+	}
+}
