@@ -86,7 +86,8 @@ func TestAnEncryptedNodeRefusesOnlyASnapshotThatDoesNotFit(t *testing.T) {
 	}
 	offHeap.awaitRelease(t)
 	// The history is as large as before, but a snapshot has none.
-	if _, err := c.DeleteRange(c.ctx, &pb.DeleteRangeRequest{Key: []byte("20"), RangeEnd: []byte{0}}); err != nil {
+	_, err = c.DeleteRange(c.ctx, &pb.DeleteRangeRequest{Key: []byte("20"), RangeEnd: []byte{0}})
+	if err != nil {
 		t.Fatal(err)
 	}
 	receive(t, c, pb.NewMaintenanceClient(conn), filepath.Join(t.TempDir(), "snapshot"))

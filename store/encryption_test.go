@@ -16,6 +16,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
 	"github.com/flotilla-kv/flotilla/store/encfs"
+	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
 const plantedValue = "planted-value-"
@@ -104,7 +105,7 @@ func TestTheWrongKeysChangeNothingAndAreNotCorruption(t *testing.T) {
 		"with a damaged slot": func(disk *vfs.MemFS) { destroySlots(t, disk, newestFile(t, disk, "", ".sst"), 0) },
 	}
 	halfRotated := plantedStore(t, keysOf(1))
-	must(t, keysOf(2, 1).Reseal(halfRotated, newestFile(t, halfRotated, "", ".log"), func(vfs.File) error { return nil }))
+	must(t, keysOf(2, 1).Reseal(halfRotated, newestFile(t, halfRotated, "", ".log"), wal.Evict))
 	for _, c := range []struct {
 		disk  *vfs.MemFS
 		given encfs.Keys

@@ -52,7 +52,8 @@ func TestAnInterruptedRepairResumesOnlyWithTheKey(t *testing.T) {
 		before := disk.String()
 		for _, given := range []encfs.Keys{nil, wrong} {
 			_, err := start(disk, given)
-			if !errors.Is(err, store.ErrWrongKey) || !strings.Contains(err.Error(), right.ID()) || disk.String() != before {
+			if !errors.Is(err, store.ErrWrongKey) || !strings.Contains(err.Error(), right.ID()) ||
+				disk.String() != before {
 				t.Fatalf("crash %d, keys %v: %v; the directory was\n%s\nand is\n%s", i, given, err, before, disk)
 			}
 		}

@@ -69,6 +69,8 @@ func otherSections() []section {
 			defaults: "-duration 4s -loads ycsb-e,put,get,ycsb-a", needs: func(b *bench) { b.otherBuild() }},
 		{name: "resolution", help: "this build compared with itself, in turns", run: resolution,
 			defaults: "-duration 5s -runs 5"},
+		{name: "encryption", help: "encrypted nodes compared with plain ones, in turns", run: encryption,
+			defaults: "-duration 4s"},
 		{name: "postgres", help: "the Go client and the public API, compared with PostgreSQL",
 			run: postgresSection, defaults: "-duration 2s -memory 2048", needs: needsPostgres},
 		{name: "interfaces", help: "batches, JSON and calls with many keys, compared with the previous release",

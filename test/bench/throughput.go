@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 
+	"github.com/flotilla-kv/flotilla/store/encfs"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
@@ -169,7 +170,16 @@ func against(b *bench) {
 // resolution compares this build with itself, which shows the smallest difference that counts.
 func resolution(b *bench) { b.compareBuilds(b.bin, "itself") }
 
-func (b *bench) compareBuilds(other, name string) {
+// encryption compares encrypted nodes with plain ones of the same build.
+func encryption(b *bench) {
+	path := filepath.Join(b.TempDir(), "store.key")
+	key, _ := encfs.GenerateKey()
+	b.must(os.WriteFile(path, key, 0o600))
+	b.compareBuilds(b.bin, "plain", "--store-key="+path)
+}
+
+// compareBuilds gives ownFlags only to the nodes of this build.
+func (b *bench) compareBuilds(other, name string, ownFlags ...string) {
 	ranges, loads := cmp.Or(b.ranges, defaultRanges), orDefault(b.loads, "put", "get")
 	t := b.table(fmt.Sprintf("This build / %s. %s in %d ranges or one keyspace, %s clients; %s, with %s.",
 		name, b.dataset(), ranges, b.concurrency()[1], b.periods(), b.interval()),
@@ -179,7 +189,11 @@ func (b *bench) compareBuilds(other, name string) {
 		var api [2][]string
 		suffix := ""
 		for i, bin := range []string{b.bin, other} {
-			s := b.newFlotilla(bin, protocol, fixedRanges()...).tolerateTurns().shareMemory()
+			flags := fixedRanges()
+			if i == 0 {
+				flags = append(flags, ownFlags...)
+			}
+			s := b.newFlotilla(bin, protocol, flags...).tolerateTurns().shareMemory()
 			s.Bin = b.bin              // both get the same load tool
 			if isPublicAPI(protocol) { // the native protocol splits and loads
 				s.protocol, api[i], suffix = "flotilla", s.addPorts("--api"), ", "+protocol

@@ -23,9 +23,13 @@ print the key instead. Keep a copy elsewhere: a store cannot be read without its
 		Args:    cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			text, id := encfs.GenerateKey()
-			if path := args[0]; path == "-" {
+			path := args[0]
+			if path == "-" {
 				_, err = cmd.OutOrStdout().Write(text)
-			} else if err = atomicfile.Write(path, text, 0o600, os.Link); errors.Is(err, os.ErrExist) {
+			} else {
+				err = atomicfile.Write(path, text, 0o600, os.Link)
+			}
+			if errors.Is(err, os.ErrExist) {
 				return fmt.Errorf("%s exists, and a store may depend on it: choose another file", path)
 			}
 			if err == nil {

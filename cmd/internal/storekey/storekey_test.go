@@ -62,7 +62,8 @@ func TestWhereKeysComeFrom(t *testing.T) {
 		_ = fs.Parse(c[:1])
 		keys, err := Load(t.Context(), fs, "data")
 		if c[1] == "" && (err != nil || keys.ID() != want.ID()) ||
-			c[1] != "" && !strings.Contains(fmt.Sprint(err), c[1]) || strings.Contains(fmt.Sprint(err), secret[:20]) {
+			c[1] != "" && !strings.Contains(fmt.Sprint(err), c[1]) ||
+			strings.Contains(fmt.Sprint(err), secret[:20]) {
 			t.Errorf("%s: got %v, %v", c[0], keys, err)
 		}
 	}
