@@ -33,6 +33,7 @@ contents:
   # rpm keeps edited settings silently. dpkg stops to ask whenever the packaged file has changed too,
   # so the deb has only templates, from which scripts/postinstall creates the missing files.
   - { src: "${STAGE}/*.env", dst: /usr/share/flotilla/, expand: true }
+  - { src: "${STAGE}/store-key.conf", dst: /usr/share/flotilla/store-key.conf, expand: true }
   - { dst: /etc/flotilla, type: dir, file_info: { mode: 0755 } }
   # Readable only by root, because it may contain a join token.
   - src: ${STAGE}/node.env

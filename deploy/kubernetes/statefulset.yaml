@@ -70,6 +70,9 @@ spec:
             # If teams share the cluster, add --metrics-by-permission. Prometheus then needs HTTPS and
             # a certificate with permissions: see docs/operate/monitoring.md.
             - --drain-timeout=60s
+            # For encryption at rest, create the Secret "flotilla-store-key" and uncomment the next
+            # line. A pod with a plain volume then needs a new one: see docs/operate/security.md.
+            # - --store-key=/store-key/store.key
           env:
             - name: POD_NAME
               valueFrom:
@@ -123,6 +126,7 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: certs, mountPath: /certs, readOnly: true }
+            - { name: store-key, mountPath: /store-key, readOnly: true }
             - { name: tmp, mountPath: /tmp } # for commands that run with "kubectl exec"
       volumes:
         - name: tmp
@@ -130,6 +134,11 @@ spec:
         - name: certs
           secret:
             secretName: flotilla-certs
+            defaultMode: 288 # 0440
+        - name: store-key
+          secret:
+            secretName: flotilla-store-key
+            optional: true # a plain cluster has none
             defaultMode: 288 # 0440
   volumeClaimTemplates:
     - metadata:

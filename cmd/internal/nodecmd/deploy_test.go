@@ -28,6 +28,32 @@ func TestUnitsKeepRestartingAndLogCrashesAsErrors(t *testing.T) {
 	}
 }
 
+func TestUnitsWriteNoCoreDumps(t *testing.T) {
+	t.Parallel()
+	for _, unit := range []string{"flotilla-node", "flotilla-backup", "flotilla-standby"} {
+		if !strings.Contains(string(deployFile(t, unit+".service")), "\nLimitCORE=0\n") {
+			t.Errorf("%s lacks LimitCORE=0", unit)
+		}
+	}
+}
+
+func TestOnlyTheDropInRequiresAStoreKey(t *testing.T) {
+	t.Parallel()
+	variable := envName("store-key")
+	if unit := string(deployFile(t, "flotilla-node.service")); strings.Contains(unit, variable) ||
+		strings.Contains(unit, "\nLoadCredential") {
+		t.Error("the unit does not start a node without a key")
+	}
+	for file, want := range map[string]string{
+		"store-key.conf": "\nLoadCredentialEncrypted=store.cred:/etc/flotilla/store.cred\nEnvironment=" + variable + "=%d/store.cred\n",
+		"nfpm.yaml":      "dst: /usr/share/flotilla/store-key.conf,",
+	} {
+		if !strings.Contains(string(deployFile(t, file)), want) {
+			t.Errorf("%s lacks %q", file, want)
+		}
+	}
+}
+
 func TestComposeNodesReturnAfterAReboot(t *testing.T) {
 	t.Parallel()
 	var file struct {

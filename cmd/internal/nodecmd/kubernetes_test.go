@@ -30,8 +30,17 @@ type statefulSet struct {
 			Spec struct {
 				Grace      int `yaml:"terminationGracePeriodSeconds"`
 				Containers []podContainer
+				Volumes    []podVolume
 			}
 		}
+	}
+}
+
+type podVolume struct {
+	Name   string
+	Secret struct {
+		Name     string `yaml:"secretName"`
+		Optional bool
 	}
 }
 
@@ -42,6 +51,10 @@ type podContainer struct {
 		Name, Protocol string
 		Port           int `yaml:"containerPort"`
 	}
+	Mounts []struct {
+		Name string
+		Path string `yaml:"mountPath"`
+	} `yaml:"volumeMounts"`
 	Startup   podProbe `yaml:"startupProbe"`
 	Liveness  podProbe `yaml:"livenessProbe"`
 	Readiness podProbe `yaml:"readinessProbe"`
@@ -125,6 +138,34 @@ func TestStatefulSetMatchesTheNodesFlags(t *testing.T) {
 				t.Errorf("probe %v does not use the HTTP port %s", p, cfg.HTTP)
 			}
 		}
+	}
+}
+
+func TestStatefulSetTakesAnOptionalStoreKey(t *testing.T) {
+	t.Parallel()
+	s, plain := readStatefulSet(t)
+	if line := strings.Join(plain.commandLine(0), " "); strings.Contains(line, "--store-key") {
+		t.Errorf("a plain cluster does not start with %s", line)
+	}
+	text := strings.Replace(string(deployFile(t, "kubernetes/statefulset.yaml")),
+		"# - --store-key", "- --store-key", 1)
+	if err := yaml.Unmarshal([]byte(text), &s); err != nil {
+		t.Fatal(err)
+	}
+	pod := s.Spec.Template.Spec
+	c, keyFile := pod.Containers[0], ""
+	for _, v := range pod.Volumes {
+		for _, m := range c.Mounts {
+			if m.Name == v.Name && v.Secret.Name == "flotilla-store-key" && v.Secret.Optional {
+				keyFile = m.Path + "/store.key"
+			}
+		}
+	}
+	if !slices.Contains(c.Args, "--store-key="+keyFile) {
+		t.Errorf("the optional Secret's key is at %q, but the arguments are %q", keyFile, c.Args)
+	}
+	if _, err := parseStart(c.commandLine(0)[1:]...); err != nil {
+		t.Error(err)
 	}
 }
 
