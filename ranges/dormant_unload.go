@@ -54,11 +54,14 @@ func (r *Replica) leaderIsIdle(s *state) bool {
 
 // sleep unloads a leader, if it may. It must run on the Raft worker.
 func (r *Replica) sleep(hurry bool) bool {
-	if hurry {
-		r.table.keepFollowersFresh(catchUpLast) // a resting leader cannot sleep
-	}
 	s := r.state.Load()
-	if !s.isSettled() || !r.leaderIsIdle(s) || !r.group().MaySleep(hurry) {
+	if !s.isSettled() || !r.leaderIsIdle(s) {
+		return false
+	}
+	if !r.group().MaySleep(hurry) {
+		if hurry {
+			r.table.keepFollowersFresh(catchUpLast) // a resting leader cannot sleep
+		}
 		return false
 	}
 	notice, ok := r.dueTimes(s)

@@ -158,17 +158,14 @@ func (s *Store) sealWithFirstKey() error {
 	if err != nil || len(s.o.Keys) == 0 || s.isView() {
 		return err
 	}
-	// An unreadable table is only a fault, as in a plain store. But it may still need an old key,
-	// which the administrator will discard once the node runs.
-	if len(s.o.Keys) > 1 {
-		err = h.failed
-	}
-	if err == nil {
-		err = s.reseal(h.stale)
-	}
-	if err != nil {
+	// A table on a bad sector is only a fault, as in a plain store. But during a rotation it may
+	// still need an old key, which the administrator will discard once the node runs.
+	switch err := cmp.Or(h.failed, s.reseal(h.stale)); {
+	case err != nil && len(s.o.Keys) > 1:
 		return openError(s.o.Dir, ErrUnreadable, causeOf(err),
 			"check the disk and the directory's permissions, and start again with the same keys")
+	case err != nil:
+		s.o.Logger.Warn("cannot check or repair the encryption header of a file", "error", err)
 	}
 	return nil
 }

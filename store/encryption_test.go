@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"testing"
 
@@ -263,29 +262,36 @@ func TestOneDamagedSlotHealsAndTwoAreCorruption(t *testing.T) {
 }
 
 // A power cut keeps any of the blocks that were not synced, with or without the header.
-func TestACrashWhileASegmentIsCreatedIsNotCorruption(t *testing.T) {
+func TestACrashBeforeAHeaderIsSyncedIsNotCorruption(t *testing.T) {
 	t.Parallel()
 	disk := plantedStore(t, keysOf(1))
 	var cuts []*vfs.MemFS
-	var watching atomic.Bool
+	var mu sync.Mutex
 	s, err := openWith(errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
-		if watching.Load() && strings.Contains(op.Path, journalDir) {
-			for seed := range uint64(8) {
-				cuts = append(cuts, disk.CrashClone(halfOfUnsynced(seed)))
-			}
+		if op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData {
+			mu.Lock()
+			defer mu.Unlock()
+			cut := clone(disk)
+			cuts = append(cuts, cut)
+			keepOnlyUnsyncedContents(t, disk, cut, op.Path)
 		}
 		return nil
 	})), keysOf(1))
 	must(t, err)
-	watching.Store(true)
-	s.put(t, true, "large", strings.Repeat("x", 400<<10))
-	must(t, s.journal.log.Load().Rotate())
 	for range 2 { // the second starts a segment
 		s.put(t, true, "large", strings.Repeat("x", 600<<10))
 	}
-	watching.Store(false)
-	must(t, s.Close())
+	must(t, errors.Join(s.Flush(), s.Close()))
 	for _, cut := range cuts {
 		wantPlanted(t, cut, keysOf(1))
+	}
+}
+
+// keepOnlyUnsyncedContents copies a file that was never synced, without its header.
+func keepOnlyUnsyncedContents(t *testing.T, from, cut *vfs.MemFS, path string) {
+	if info, err := cut.Stat(path); err == nil && !info.IsDir() && info.Size() == 0 &&
+		cut.PathDir(path) != "data" {
+		must(t, writeFile(cut, path, readFile(t, from, path)))
+		destroySlots(t, cut, path, 0, 1)
 	}
 }

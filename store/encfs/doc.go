@@ -46,7 +46,7 @@
 // # Not protected
 //
 // CTR does not authenticate: the store's checksums find accidents, but not deliberate changes.
-// Names, sizes and times of files are visible. An old store key still opens any copy of a header
-// that it has sealed. A running machine that is cloned breaks rule 3, because both copies append
-// under one key.
+// Names, sizes and times of files are visible, and so are memory, swap and logs. An old store key
+// still opens any copy of a header that it has sealed. A running machine that is cloned breaks rule
+// 3, because both copies append under one key.
 package encfs

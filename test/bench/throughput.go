@@ -193,7 +193,7 @@ func (b *bench) compareBuilds(other, name string, ownFlags ...string) {
 			if i == 0 {
 				flags = append(flags, ownFlags...)
 			}
-			s := b.newFlotilla(bin, protocol, flags...).tolerateTurns().shareMemory()
+			s := b.newFlotilla(bin, protocol, flags...).tolerateTurns().withMemory(b.nodeMemory())
 			s.Bin = b.bin              // both get the same load tool
 			if isPublicAPI(protocol) { // the native protocol splits and loads
 				s.protocol, api[i], suffix = "flotilla", s.addPorts("--api"), ", "+protocol

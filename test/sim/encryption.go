@@ -11,7 +11,7 @@ import (
 // drawing a random number. An encrypted node rotates its key at each start. It keeps all keys,
 // because its disk may be rolled back.
 func (n *node) storeKeys() encfs.Keys {
-	if n.sim.options.Seed>>(n.id%4)&1 == 0 {
+	if !n.encrypted {
 		return nil
 	}
 	const count = 3

@@ -32,13 +32,14 @@ const gcWindow = 5 * time.Second
 
 // node is one simulated machine. Its disk and clocks outlive its processes.
 type node struct {
-	sim      *Sim
-	id       ids.NodeID // provisional until the node has joined
-	physical *clock
-	fs       *vfs.MemFS
-	anchor   clocksync.Anchor // durable
-	locality []string
-	rand     *rand.Rand
+	sim       *Sim
+	id        ids.NodeID // provisional until the node has joined
+	physical  *clock
+	fs        *vfs.MemFS
+	anchor    clocksync.Anchor // durable
+	locality  []string
+	rand      *rand.Rand
+	encrypted bool
 
 	alive       bool
 	paused      bool

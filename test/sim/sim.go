@@ -140,7 +140,7 @@ func (s *Sim) newMachine() *node {
 		sim: s, id: provisional + ids.NodeID(i),
 		physical: newClock(s.loop, s.clockRand, s.options.Drift),
 		fs:       newDisk(), rand: stream(s.options.Seed, concernDisk+uint64(i)<<8),
-		disk: s.options.Disk,
+		disk: s.options.Disk, encrypted: s.options.Seed>>(i%4)&1 == 1,
 	}
 	if i == 1 {
 		n.id = 1

@@ -24,9 +24,12 @@ print the key instead. Keep a copy elsewhere: a store cannot be read without its
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			text, id := encfs.GenerateKey()
 			path := args[0]
-			if path == "-" {
+			switch path {
+			case "":
+				return cli.Usagef("the file's name is empty: specify a file, or - for the standard output")
+			case "-":
 				_, err = cmd.OutOrStdout().Write(text)
-			} else {
+			default:
 				err = atomicfile.Write(path, text, 0o600, os.Link)
 			}
 			if errors.Is(err, os.ErrExist) {

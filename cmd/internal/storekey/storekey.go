@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
+	"strings"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/spf13/pflag"
@@ -42,7 +44,7 @@ func Load(ctx context.Context, fs *pflag.FlagSet, dataDir string) (keys encfs.Ke
 	case hasPath && hasCommand:
 		return nil, cli.Usagef("--%s and --%s exclude each other: set only one, or its variable", fileFlag, commandFlag)
 	case hasPath:
-		keys, err = fromFile(path, dataDir)
+		keys, err = fromFile(ctx, path, dataDir)
 	case hasCommand:
 		keys, err = fromCommand(ctx, command)
 	default:
@@ -51,6 +53,7 @@ func Load(ctx context.Context, fs *pflag.FlagSet, dataDir string) (keys encfs.Ke
 	if err == nil {
 		return keys, preventCoreDumps()
 	}
+	err = errors.New(redact(err.Error()))
 	if id := (store.Directory{FS: vfs.Default, Path: dataDir}).NeededKey(); id != "" {
 		return nil, fmt.Errorf("%w; %q needs store key %s", err, dataDir, id)
 	}
@@ -71,8 +74,34 @@ func isKey(text string) bool {
 	return err == nil
 }
 
-func fromFile(path, dataDir string) (encfs.Keys, error) {
-	text, err := readFile(path)
+// redact hides what resembles a key, or most of one. A key may be given in place of a path or a
+// command, and a command may print one in an error.
+func redact(text string) string {
+	const minCapitals = 10 // a key in base64 has about 17, and a path has few
+	resemblesKey := regexp.MustCompile(`[A-Za-z0-9+/]{40,}=?`)
+	return resemblesKey.ReplaceAllStringFunc(text, func(run string) string {
+		capitals := len(regexp.MustCompile(`[A-Z]`).FindAllString(run, -1))
+		if capitals >= minCapitals || strings.HasSuffix(run, "=") || !strings.Contains(run, "/") {
+			return "[redacted]"
+		}
+		return run
+	})
+}
+
+func fromFile(ctx context.Context, path, dataDir string) (encfs.Keys, error) {
+	var text []byte
+	read := make(chan error, 1)
+	go func() { // a pipe may have no writer
+		var err error
+		text, err = readFile(path)
+		read <- err
+	}()
+	var err error
+	select {
+	case err = <-read:
+	case <-ctx.Done():
+		err = fmt.Errorf("stopped while waiting for %s", path)
+	}
 	switch {
 	case path == "":
 		return nil, fmt.Errorf("--%s is empty: specify the key file", fileFlag)
