@@ -1,7 +1,6 @@
 package etcd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -273,9 +272,9 @@ func (s *Server) unary(
 	call := s.observe(ctx, req)
 	admitted, caller, err := s.authorize(ctx, info.FullMethod, requiredPermissions(req))
 	call.admit(admitted, caller.Name())
-	chargeMemoryTo(ctx, ownerOf(call))
+	chargeMemory(call)
 	if err == nil && s.cfg.UserRate > 0 {
-		err = s.limiter.await(ctx, s.rateLimitKey(ctx, caller))
+		err = s.awaitRate(call)
 		if _, reads := req.(*pb.RangeRequest); reads { // or the delay would count as reading
 			call.trace.Enter(reqtrace.Apply, s.cfg.Activity.Now())
 		}
@@ -287,17 +286,6 @@ func (s *Server) unary(
 	return resp, err
 }
 
-// rateLimitKey returns the name of the rate limit bucket for a call.
-func (s *Server) rateLimitKey(ctx context.Context, caller *access.Caller) string {
-	if caller == s.guest {
-		return admittedKeyspace(ctx)
-	}
-	if caller != nil {
-		return "user " + caller.Permissions().Name()
-	}
-	return s.selectKeyspace(ctx, nil)
-}
-
 // errPermissionRevoked ends a stream whose caller has lost the permission for it.
 var errPermissionRevoked = errors.New("permission was revoked")
 
@@ -306,18 +294,19 @@ func (s *Server) stream(
 ) error {
 	need := streamPermissions(info.FullMethod)
 	ctx, caller, err := s.authorize(stream.Context(), info.FullMethod, need)
-	if err == nil && s.cfg.UserRate > 0 && !info.IsClientStream {
-		err = s.limiter.await(ctx, s.rateLimitKey(ctx, caller))
+	ctx = context.WithValue(ctx, userKey{}, caller.Name())
+	if err == nil && !info.IsClientStream {
+		err = s.awaitRate(ctx)
 	}
 	if err != nil {
 		return err
 	}
 	s.clientOf(ctx).Identify(caller.Name(), admittedKeyspace(ctx))
-	chargeMemoryTo(ctx, cmp.Or(caller.Name(), admittedKeyspace(ctx)))
+	chargeMemory(ctx)
 	if caller == nil {
 		return handle(srv, &authorizedStream{stream, ctx, nil})
 	}
-	ctx, end := context.WithCancelCause(context.WithValue(ctx, userKey{}, caller.Name()))
+	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
 	name, _ := ctx.Value(keyspaceKey{}).(string)
 	if isRecipe(info.FullMethod) {

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -62,7 +63,7 @@ func TestOnlyTheBusyKeyspaceWaitsForItsShare(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			call := s.observe(ctx, &pb.PutRequest{})
 			call.admit(context.WithValue(ctx, keyspaceKey{}, c.keyspace), c.user)
-			s.inFlight.Add("", c.inFlight-s.inFlight.Total())
+			s.port.Calls.Add("", c.inFlight-s.port.Calls.Total())
 			if err := c.send(call); !errors.Is(err, c.want) {
 				t.Errorf("case %d: got %v, want %v", i, err, c.want)
 			}
@@ -85,5 +86,26 @@ func TestRequestsAreChargedToTheKeyspacesOwnUser(t *testing.T) {
 		if got := s.tenantOf(ctx, head, r).User; got != want || string(r.User()) != want {
 			t.Errorf("charged to %q here and to %q at the leader, want %q", got, r.User(), want)
 		}
+	}
+}
+
+func TestTwoFirstCallsOfAConnectionBothGetTheReserve(t *testing.T) {
+	t.Parallel()
+	const budget = 64 << 20
+	s := New(Config{Memory: membudget.New(budget)})
+	other := s.cfg.Memory.ConnAt(nil).Claim(membudget.Call)
+	other.Add(budget / 3 / 8) // puts it in the same queue
+	other.Add(budget)
+	defer other.Release()
+	conn, ctx := s.cfg.Memory.ConnAt(nil), context.WithValue(t.Context(), keyspaceKey{}, "quiet")
+	calls := []*callMemory{
+		{Context: ctx, claim: conn.Claim(membudget.Call)}, {Context: ctx, claim: conn.Claim(membudget.Call)},
+	}
+	for i, call := range calls {
+		chargeMemory(call)
+		if err := call.claim.TryGrow(budget / 3 / 8); err != nil {
+			t.Errorf("call %d: %v", i, err)
+		}
+		call.end()
 	}
 }

@@ -46,7 +46,7 @@ type pipelinedRequest struct {
 }
 
 func (s *Server) newPipeline(ctx context.Context, fail func(error)) *pipeline {
-	p := &pipeline{s: s, owner: ownerOf(ctx), fail: fail}
+	p := &pipeline{s: s, owner: callerOf(ctx).Owner(), fail: fail}
 	p.changed.L = &p.mu
 	return p
 }

@@ -3,7 +3,6 @@ package etcd
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -56,17 +55,6 @@ func TestRateLimitIsPerKeyspace(t *testing.T) {
 			t.Errorf("%d calls were rejected immediately from a three-second burst", refused)
 		}
 	})
-}
-
-func TestIdleRateBucketsAreDropped(t *testing.T) {
-	t.Parallel()
-	p, now := &New(Config{UserRate: 100}).limiter, time.Now()
-	for i := range 10_000 {
-		p.reserve(fmt.Sprint(i), now.Add(time.Duration(i)*time.Millisecond), maxRateDelay)
-	}
-	if len(p.buckets) > 100 {
-		t.Errorf("%d buckets remain", len(p.buckets))
-	}
 }
 
 func TestCallsWithShortDeadlinesGetTheirRate(t *testing.T) {

@@ -19,7 +19,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
@@ -30,6 +29,7 @@ import (
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
+	"github.com/flotilla-kv/flotilla/internal/admission"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -136,14 +136,13 @@ type Config struct {
 
 // Server implements etcd's gRPC services.
 type Server struct {
-	cfg      Config
-	muxes    watchMuxes
-	ctx      context.Context // ends when Serve returns
-	running  sync.WaitGroup  // background goroutines
-	saving   sync.Mutex      // held while a snapshot is written and sent
-	calls    gatewayCalls
-	limiter  rateLimiter
-	inFlight userlimit.Counter
+	cfg     Config
+	muxes   watchMuxes
+	ctx     context.Context // ends when Serve returns
+	running sync.WaitGroup  // background goroutines
+	saving  sync.Mutex      // held while a snapshot is written and sent
+	calls   gatewayCalls
+	port    admission.Port
 
 	auth   authCache
 	tokens tokenExpiry
@@ -197,7 +196,7 @@ func New(cfg Config) *Server {
 	s.leaders.s, s.leaders.tick = s, defaultTick
 	s.redirects.period, s.redirects.memory = redirectPeriod, redirectMemory
 	s.stopping, s.stopStreams = context.WithCancel(context.Background())
-	s.limiter.limit, s.limiter.buckets = cfg.UserRate, map[string]*rate.Limiter{}
+	s.port = admission.Port{Rate: cfg.UserRate, Scheduler: cfg.Scheduler, Memory: cfg.Memory}
 	s.guest = access.Guest()
 	if cfg.Passwords == nil {
 		s.cfg.Passwords = NewPasswords()
@@ -240,7 +239,7 @@ const requestTimeout = 7 * time.Second
 // requests are not yet applied.
 const maxRequests = 16_384
 
-func (s *Server) requestLimit() int { return min(maxRequests, s.cfg.Memory.MaxCalls()) }
+func (s *Server) requestLimit() int { return s.port.CallLimit(maxRequests) }
 
 // responseLimit returns the size of the largest response, if it is held in that many copies.
 func (s *Server) responseLimit(copies int) int {
@@ -328,14 +327,11 @@ func (s *Server) do(ctx context.Context, r *kv.Request, into proto.Message) erro
 func (s *Server) call(
 	ctx context.Context, r *kv.Request, into proto.Message,
 ) (timestamp hlc.Timestamp, err error) {
-	owner := ownerOf(ctx)
-	if !s.inFlight.Acquire(owner, s.requestLimit()) {
-		if ctx.Value(urgentKey{}) == nil {
-			return 0, rpctypes.ErrGRPCRequestTooManyRequests
-		}
-		s.inFlight.Add(owner, 1)
+	caller := callerOf(ctx)
+	if !s.port.BeginCall(caller, s.requestLimit(), ctx.Value(urgentKey{}) != nil) {
+		return 0, rpctypes.ErrGRPCRequestTooManyRequests
 	}
-	defer s.inFlight.Add(owner, -1)
+	defer s.port.EndCall(caller)
 	resp, err := s.fetch(ctx, r)
 	if err != nil {
 		return 0, err

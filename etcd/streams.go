@@ -55,7 +55,7 @@ func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream,
 	if err != nil {
 		return nil, err
 	}
-	owner := ownerOf(ctx)
+	owner := callerOf(ctx).Owner()
 	if !s.streams.Acquire(owner, maxStreams) {
 		idle.Release()
 		return nil, status.Errorf(codes.ResourceExhausted, "etcdserver: this node has reached its limit of %d streams: put several watches on one stream, or use another node", maxStreams)
@@ -87,7 +87,7 @@ func (s *Server) admitIdle(ctx context.Context, n int) (*membudget.Watch, error)
 	method, _ := grpc.Method(ctx)
 	conn, cost := s.cfg.Memory.ConnOf(ctx), membudget.WatchCost{
 		Bytes: n, ReadBuffer: membudget.ReadBuffer(s.cfg.TLS != nil),
-		Essential: method != pb.Watch_Watch_FullMethodName, User: ownerOf(ctx),
+		Essential: method != pb.Watch_Watch_FullMethodName, User: callerOf(ctx).Owner(),
 	}
 	if m := memoryOf(ctx); m != nil && m.http != nil {
 		conn, cost.ReadBuffer = m.claim.Conn(), 0

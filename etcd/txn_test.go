@@ -187,7 +187,7 @@ func TestRequestsBeyondTheLimitAreRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.inFlight.Add("", maxRequests)
+	s.port.Calls.Add("", maxRequests)
 	alive := &oneKeepAlive{ctx: t.Context(), id: lease.ID}
 	if err := s.LeaseKeepAlive(alive); err != nil || alive.got.GetTTL() != 60 {
 		t.Errorf("a keep-alive beyond the limit: %v, %v", alive.got, err)
@@ -195,7 +195,7 @@ func TestRequestsBeyondTheLimitAreRefused(t *testing.T) {
 	if _, err := s.Range(t.Context(), get); !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
 		t.Errorf("beyond the limit: %v", err)
 	}
-	s.inFlight.Add("", -1)
+	s.port.Calls.Add("", -1)
 	if _, err := s.Range(t.Context(), get); err != nil {
 		t.Errorf("below the limit: %v", err)
 	}

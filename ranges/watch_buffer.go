@@ -68,9 +68,10 @@ type changeBuffer struct {
 }
 
 const (
-	// maxRingBytes limits one range's ring, and maxRingsBytes all rings and indexes on a node.
-	maxRingBytes  = 4 << 20
-	maxRingsBytes = 256 << 20
+	// maxRingBytes limits one range's ring.
+	maxRingBytes = 4 << 20
+	// MaxChangeBufferBytes limits all rings and indexes on a node.
+	MaxChangeBufferBytes = 256 << 20
 	// bufferLinger is how long a buffer outlives its last watch. A consumer that polls then resumes
 	// from the ring, instead of scanning its span each time.
 	bufferLinger = 30 * time.Second
@@ -391,7 +392,7 @@ func (l *changeBuffers) list() (all []*changeBuffer) {
 
 // trim frees the least recently used buffers while the total size is over the limit.
 func (l *changeBuffers) trim() {
-	limit := min(cmp.Or(l.limit.Load(), maxRingsBytes), maxRingsBytes)
+	limit := min(cmp.Or(l.limit.Load(), MaxChangeBufferBytes), MaxChangeBufferBytes)
 	if l.bytes.Load() <= limit {
 		return
 	}

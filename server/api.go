@@ -40,7 +40,7 @@ func (n *node) wireAPI() {
 		return
 	}
 	cfg := api.Config{
-		Open: n.openForCallers, Now: n.clock.NowOrLast, Cluster: n.cluster, OpenGate: n.kv.OpenGate,
+		Open: n.openForCallers, Now: n.clock.NowOrLast, Cluster: n.cluster, Port: n.kv.Port(),
 		Activity: n.activity, Health: n.health, Logger: n.cfg.Logger,
 		Hosts:      append(ownHosts(s.cfg), addressHost(s.cfg.API)),
 		RequestTTL: s.cfg.APIRequestTTL, Memory: n.memory, Tolerated: n.clock.Tolerated,

@@ -53,7 +53,7 @@ func openStore(cfg Config, monotonic func() time.Duration) (*store.Store, error)
 		Keys:            cfg.StoreKeys,
 		Create:          cfg.Init || len(cfg.Join) > 0,
 		CacheBytes:      cfg.CacheBytes,
-		BlockLoads:      cfg.blockLoads(),
+		BlockLoads:      blockLoads(cfg.ClientBytes, cfg.CacheBytes),
 		OpenTables:      connlimit.OpenTables(),
 		EntryCacheBytes: cfg.EntryCacheBytes,
 		MemTableBytes:   uint64(cfg.MemTableBytes),

@@ -11,7 +11,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hugepages"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // After a burst of work, Go retains up to twice the live heap until the next collection. After a
@@ -123,11 +122,4 @@ func (n *node) resources() *activitypb.NodeResources {
 		r.MemoryLimitBytes = limit[0].Value.Uint64()
 	}
 	return r
-}
-
-// blockLoads returns how many of the largest blocks fit into an eighth of the node's memory.
-// ClientBytes is that much on a small node, and half of the default block cache on any.
-func (c *Config) blockLoads() int64 {
-	const minLoads = 4
-	return max(max(c.ClientBytes, c.CacheBytes/2)/kv.DefaultMaxValueBytes, minLoads)
 }

@@ -54,16 +54,16 @@ type watchConn struct {
 	user           string // who is charged for bytes
 }
 
-// watchLimit returns half of the node's memory, of which the runtime's limit is seven eighths. The
+// WatchLimit returns half of the node's memory, of which the runtime's limit is seven eighths. The
 // budget for messages is one eighth, but only up to a size, so it is the second choice.
-func watchLimit(runtimeLimit int64, messages int) int {
+func WatchLimit(runtimeLimit int64, messages int) int {
 	if runtimeLimit == math.MaxInt64 {
 		return 4 * max(messages, minLargest)
 	}
 	return int(runtimeLimit / 7 * 4)
 }
 
-func (b *Budget) watchLimit() int { return watchLimit(debug.SetMemoryLimit(-1), b.limit()) }
+func (b *Budget) watchLimit() int { return WatchLimit(debug.SetMemoryLimit(-1), b.limit()) }
 
 // WatchStats returns the current statistics.
 func (b *Budget) WatchStats() WatchStats {

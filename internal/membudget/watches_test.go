@@ -8,11 +8,11 @@ import (
 func TestWatchesGetHalfOfTheMemory(t *testing.T) {
 	t.Parallel()
 	for _, memory := range []int{512 << 20, 64 << 30} {
-		if got := watchLimit(int64(memory/8*7), min(memory/8, 1<<30)); got != memory/2 {
+		if got := WatchLimit(int64(memory/8*7), min(memory/8, 1<<30)); got != memory/2 {
 			t.Errorf("watches get %d of %d bytes", got, memory)
 		}
 	}
-	if got := watchLimit(math.MaxInt64, 1<<30); got != 4<<30 {
+	if got := WatchLimit(math.MaxInt64, 1<<30); got != 4<<30 {
 		t.Errorf("watches get %d bytes if the memory is unknown", got)
 	}
 }

@@ -43,7 +43,7 @@ func (c *call) shares(r *apipb.BatchCall) (request kv.Request, ok bool) {
 		op, err := opOf(commit.Writes[0], 0)
 		request, ok = putRequest(&op), err == nil
 	}
-	if !ok || c.authorize(&request) != nil || !c.conn.gate(c.caller.Name()).TryEnter() {
+	if !ok || c.authorize(&request) != nil || !c.tryEnter() {
 		return request, false
 	}
 	c.noteKey(key, commit != nil)

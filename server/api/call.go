@@ -91,7 +91,7 @@ type call struct {
 	// overwrittenKeys is the value of overwrittenKeysHeader, if the response has it.
 	overwrittenKeys string
 
-	counted, countedInBatch bool // in Server.calls, and in Server.batchCalls
+	counted, countedInBatch bool // in Config.Port, and in Server.batchCalls
 
 	foreign   bool       // another cluster has issued the request's versions; see cluster.go
 	ifDemoted apipb.Code // replaces UNAVAILABLE if the cluster is demoted
@@ -113,14 +113,12 @@ func (s *Server) newCall(ctx context.Context, m *method, from *peer.Peer) *call 
 
 // admit counts an authenticated call, or refuses it if the node has too many.
 func (c *call) admit(inBatch bool) error {
-	user, limit := c.caller.Name(), min(maxCalls, c.s.cfg.Memory.MaxCalls())
+	user, limit := c.charged().Owner(), c.s.cfg.Port.CallLimit(maxCalls)
 	if user != "" {
 		c.claim.SetUser(user)
 	}
 	const tooMany = "the node has %d calls in progress: send fewer at a time"
-	if c.m.path == "keep-alive" {
-		c.s.calls.Add(user, 1)
-	} else if !c.s.calls.Acquire(user, limit) {
+	if !c.s.cfg.Port.BeginCall(c.charged(), limit, c.m.path == "keep-alive") {
 		return errorf(apipb.Code_OVERLOADED, tooMany, limit)
 	}
 	c.counted = true
@@ -140,11 +138,11 @@ func (c *call) admit(inBatch bool) error {
 func (c *call) uncount() {
 	if c.counted {
 		c.counted = false
-		c.s.calls.Add(c.caller.Name(), -1)
+		c.s.cfg.Port.EndCall(c.charged())
 	}
 	if c.countedInBatch {
 		c.countedInBatch = false
-		c.s.batchCalls.Add(c.caller.Name(), -1)
+		c.s.batchCalls.Add(c.charged().Owner(), -1)
 	}
 }
 
@@ -183,7 +181,7 @@ func (c *call) start(n int) error {
 		c.ctx, c.cancel = context.WithTimeout(c.ctx, c.timeLimit())
 	}
 	if n > 0 {
-		if err := refusalError(c.conn.gate(c.caller.Name()).Enter(c.ctx, n)); err != nil {
+		if err := c.enter(n); err != nil {
 			return err
 		}
 	}
@@ -221,13 +219,14 @@ func (c *call) setRunner() {
 // charge adds the size of a request or a response to the cost of the caller's calls.
 func (c *call) charge(bytes int) {
 	if cost := fairshare.Cost(bytes, 0); cost > 0 {
-		c.conn.gate(c.caller.Name()).Charge(cost)
+		c.s.cfg.Port.Scheduler.Charge(c.charged().Tenant(), cost)
 	}
 }
 
 // yield charges a part of a scan, and waits for the caller's next turn.
 func (c *call) yield(bytes int) error {
-	return refusalError(c.conn.gate(c.caller.Name()).Yield(c.ctx, fairshare.Cost(bytes, 0)))
+	c.s.cfg.Port.Scheduler.Charge(c.charged().Tenant(), fairshare.Cost(bytes, 0))
+	return c.awaitShare(1)
 }
 
 // isLong reports whether the call may last as long as its caller waits.

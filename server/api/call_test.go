@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/internal/admission"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
@@ -35,14 +36,15 @@ func TestBatchesAndPlainCallsLeaveRoomForEachOther(t *testing.T) {
 		"another user's batches":           {{"a", true}, {"b", true}},
 		"another user's calls of any kind": {{"a", true}, {"a", false}, {"b", true}},
 	} {
-		s := &Server{cfg: Config{Memory: membudget.New(64 << 20)}}
+		memory := membudget.New(64 << 20)
+		s := &Server{cfg: Config{Memory: memory, Port: &admission.Port{Memory: memory}}}
 		conn := s.cfg.Memory.ConnAt(nil)
 		var admitted []*call
 		before := 0
 		for _, f := range floods {
 			for before = len(admitted); ; {
 				c := &call{
-					s: s, m: &method{}, claim: conn.Claim(membudget.Call),
+					s: s, conn: &connection{}, m: &method{}, claim: conn.Claim(membudget.Call),
 					caller: new(access.Guard).Caller(f.user, nil, nil),
 				}
 				if c.admit(f.inBatch) != nil {
@@ -57,7 +59,7 @@ func TestBatchesAndPlainCallsLeaveRoomForEachOther(t *testing.T) {
 		for _, c := range admitted {
 			c.uncount()
 		}
-		if calls, inBatches := s.calls.Total(), s.batchCalls.Total(); calls != 0 || inBatches != 0 {
+		if calls, inBatches := s.cfg.Port.Calls.Total(), s.batchCalls.Total(); calls != 0 || inBatches != 0 {
 			t.Errorf("%s: %d calls are still counted, %d of them in batches", name, calls, inBatches)
 		}
 	}

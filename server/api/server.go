@@ -19,6 +19,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
+	"github.com/flotilla-kv/flotilla/internal/admission"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/histogram"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -28,7 +29,6 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/internal/pool"
-	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
 
 const (
@@ -66,7 +66,7 @@ type Config struct {
 	Tolerated func() hlc.Timestamp                          // bounds the other nodes' clocks
 	Distant   func() bool                                   // if set: a leader may be far away
 	Cluster   uint64
-	OpenGate  func(user string) *kvservice.Gate
+	Port      *admission.Port // shared with the native protocol
 	Activity  *activity.Recorder
 	Health    grpc_health_v1.HealthServer
 	Logger    *slog.Logger
@@ -103,14 +103,11 @@ type Server struct {
 	streams     context.Context // ends when watches must move to another node
 	stopStreams context.CancelFunc
 
-	calls, watches userlimit.Counter // a watch stops counting as a call once it is open
-	batchCalls     userlimit.Counter // those of the calls that are in batches
-	groups         firstGroups
-	ttls           sessionTTLs
-	batchWorkers   *pool.Pool
-
-	mu    sync.Mutex
-	gates map[string]*kvservice.Gate // by user; kept, so that a new connection gets no new burst
+	watches      userlimit.Counter // a watch stops counting as a call once it is open
+	batchCalls   userlimit.Counter // those of the port's calls that are in batches
+	groups       firstGroups
+	ttls         sessionTTLs
+	batchWorkers *pool.Pool
 }
 
 // method is one call of the API.
@@ -141,7 +138,6 @@ func New(cfg Config) *Server {
 	s := &Server{
 		cfg: cfg, text: newTextEncoding(), opened: make(chan struct{}),
 		batchWorkers: pool.New(workers, 1),
-		gates:        map[string]*kvservice.Gate{},
 		cluster:      metadata.Pairs(clusterKey, formatCluster(cfg.Cluster)),
 	}
 	s.streams, s.stopStreams = context.WithCancel(context.Background())
@@ -215,16 +211,6 @@ func (s *Server) isOpen() bool {
 	default:
 		return false
 	}
-}
-
-// userGate returns the gate that all calls of a user share.
-func (s *Server) userGate(user string) *kvservice.Gate {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.gates[user] == nil {
-		s.gates[user] = s.cfg.OpenGate(user)
-	}
-	return s.gates[user]
 }
 
 // Calls holds the statistics of one method.

@@ -313,3 +313,7 @@ func (c *stream) auditProcedure(r *kv.Request, now time.Time) {
 		c.k.cfg.OnProcedure(c.ctx, r.Key, r.Value)
 	}
 }
+
+// Authorize checks a request that a node is about to send on behalf of a caller, exactly as if it
+// had arrived on that caller's stream. It returns nil if the request may proceed.
+func Authorize(r *kv.Request, perms *access.Set) *kv.Response { return authorize(r, nil, perms) }

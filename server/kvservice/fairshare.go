@@ -24,14 +24,6 @@ type backlog struct {
 	calls map[fairshare.Tenant][]ranges.Call // oldest first
 }
 
-// tenantOf returns the tenant of a new stream. Each anonymous stream is a tenant of its own.
-func (k *Service) tenantOf(user string) fairshare.Tenant {
-	if user == "" {
-		return fairshare.Tenant{Stream: k.anonymous.Add(1)}
-	}
-	return fairshare.Tenant{User: user}
-}
-
 // unscheduled reports whether a request starts at once. Others may be blocked until an urgent
 // request runs, and a client abandons a node that does not answer its pings. A lock or reservation
 // must not be overtaken by its release, which is urgent.

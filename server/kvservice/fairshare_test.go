@@ -23,7 +23,7 @@ func scheduledStream(t *testing.T) (*stream, *fakeTable, context.CancelFunc) {
 	}))
 	var cancel context.CancelFunc
 	c.ctx, cancel = context.WithCancel(t.Context())
-	c.backlog.tenant = c.k.tenantOf("")
+	c.backlog.tenant = c.k.port.Connect("").Tenant()
 	t.Cleanup(c.backlog.running.Wait)
 	return c, table, cancel
 }
@@ -49,7 +49,7 @@ func TestBacklogKeepsItsOrderAndDelaysNoUrgentRequest(t *testing.T) {
 	if n := len(arrivedIDs(table)); n != 500 {
 		t.Fatalf("%d of 500 requests of the only client started", n)
 	}
-	c.k.cfg.Scheduler.Take(c.k.tenantOf(""), 1) // another anonymous client
+	c.k.cfg.Scheduler.Take(c.k.port.Connect("").Tenant(), 1) // another anonymous client
 	submitFrame(t, c, gets(1, 500)...)
 	started := arrivedIDs(table)
 	if len(started) == 0 || len(started) == 500 {
@@ -81,7 +81,7 @@ func TestBacklogOfAnEndedStreamIsReleased(t *testing.T) {
 	t.Parallel()
 	c, table, cancel := scheduledStream(t)
 	table.answerAt = true
-	c.k.cfg.Scheduler.Take(c.k.tenantOf("ann"), 1)
+	c.k.cfg.Scheduler.Take(c.k.port.Connect("ann").Tenant(), 1)
 	submitFrame(t, c, gets(1, 500)...)
 	started := table.arrived.Load()
 	c.close()
@@ -154,7 +154,7 @@ func TestACongestedNodeGivesALongerPageToAClientThatWasAway(t *testing.T) {
 	})
 	c, table, _ := scheduledStream(t)
 	c.k.cfg.Scheduler, c.backlog.client = scheduler, c.backlog.tenant
-	busy := c.k.tenantOf("")
+	busy := c.k.port.Connect("").Tenant()
 	scheduler.Take(c.backlog.tenant, 1)
 	scheduler.Take(busy, 1<<20)
 	scheduler.Charge(busy, 1)

@@ -22,8 +22,9 @@ import (
 
 // A process that exceeds its container's memory limit is killed, and the Go runtime is unaware of
 // that limit: by default the heap grows to twice the live data, caches included. The node therefore
-// follows the limit, passes it to the runtime, and sizes unconfigured caches as fractions
-// of it. A lower GOMEMLIMIT also counts as the limit, which lets several nodes share a machine.
+// follows the limit, passes it to the runtime, and sizes unconfigured caches by
+// server.PlanMemory. A lower GOMEMLIMIT also counts as the limit, which lets several nodes share a
+// machine.
 //
 // These smaller uses also depend on the limit:
 //
@@ -43,27 +44,6 @@ import (
 // is given by a flag keeps that size. The memtables, the flow-control windows, and the limits on
 // compactions, block reads and the response of an etcd transaction keep theirs until a restart.
 // Each read or compaction of a large value holds one copy for each level of the engine.
-
-// Each share constant is a divisor: a share of 4 means a quarter of the memory limit. The caches
-// total less than half of the limit, because the garbage collector needs headroom, and requests,
-// replicas and connections need the rest.
-const (
-	// headroomShare is reserved for memory that the Go runtime does not count, mainly kernel socket
-	// buffers.
-	headroomShare = 8
-	cacheShare    = 4 // block cache
-	rowShare      = 16
-	entryShare    = 16
-	memTableShare = 32
-	clientShare   = 8        // requests in flight
-	minMemory     = 64 << 20 // below this limit the shares would be too small to work
-	// maxRowCacheBytes bounds the default row cache size. The cache is meant for a few hot keys,
-	// and preallocates tables in proportion to its size.
-	maxRowCacheBytes = 256 << 20
-	// maxMemTableBytes bounds the journal that a restart replays. The engine's levels and tables
-	// grow with the memtable, so a larger one makes compactions rewrite less.
-	maxMemTableBytes = 256 << 20
-)
 
 // memoryLimit returns the minimum of the process's cgroup limits and the machine's memory, or 0 if
 // it is unknown, as on systems without /proc. root is the file system root.
@@ -154,19 +134,17 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 	if limit <= 0 {
 		return
 	}
-	limit = max(limit, minMemory)
+	plan := server.PlanMemory(limit)
 	if !fs.Changed("cache-size") {
-		c.CacheBytes = limit / cacheShare
+		c.CacheBytes = plan.BlockCache
 	}
 	if !fs.Changed("row-cache-size") {
-		c.RowCacheBytes = min(maxRowCacheBytes, limit/rowShare)
+		c.RowCacheBytes = plan.RowCache
 	}
 	if !fs.Changed("max-loaded-replicas") {
-		c.MaxLoadedReplicas = int(limit / defaults.LoadedShare / defaults.LoadedReplicaBytes)
+		c.MaxLoadedReplicas = int(plan.LoadedReplicas / defaults.LoadedReplicaBytes)
 	}
-	c.EntryCacheBytes = min(defaults.EntryCacheBytes, limit/entryShare)
-	c.MemTableBytes = min(maxMemTableBytes, limit/memTableShare)
-	c.ClientBytes = min(defaults.ClientBytes, limit/clientShare)
+	c.EntryCacheBytes, c.MemTableBytes, c.ClientBytes = plan.EntryCache, plan.MemTable, plan.Requests
 }
 
 // heapLimit returns the part of a memory limit that is left for the Go heap. If the engine
@@ -222,7 +200,7 @@ func (m *memoryFollower) apply() (soft int64) {
 	m.sizes.Store(new(c.MemorySizes()))
 	if soft = m.explicit; m.limit > 0 {
 		heap := heapLimit(max(m.limit-m.offHeap, m.limit/2), &c, engineIsOffHeap)
-		soft = min(soft, heap-heap/headroomShare)
+		soft = min(soft, server.PlanMemory(heap).Runtime)
 		debug.SetMemoryLimit(soft)
 	}
 	if soft == math.MaxInt64 {

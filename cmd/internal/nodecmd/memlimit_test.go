@@ -107,11 +107,11 @@ func TestCachesFitTheMemoryUnlessTheirSizeIsGiven(t *testing.T) {
 	if c := with(0); c.CacheBytes != defaults.CacheBytes || c.RowCacheBytes != defaults.RowCacheBytes {
 		t.Errorf("without a limit the caches have %d and %d", c.CacheBytes, c.RowCacheBytes)
 	}
-	if c := with(64 << 30); c.CacheBytes != 16<<30 || c.RowCacheBytes != maxRowCacheBytes {
+	if c := with(64 << 30); c.CacheBytes != 16<<30 || c.RowCacheBytes != 256<<20 {
 		t.Errorf("with 64 GiB the caches have %d and %d", c.CacheBytes, c.RowCacheBytes)
 	}
 	for _, limit := range []int64{1, 128 << 20, 512 << 20, 1 << 30} {
-		c, room := with(limit), max(limit, minMemory)
+		c, room := with(limit), max(limit, 64<<20)
 		if c.CacheBytes+c.RowCacheBytes+c.EntryCacheBytes > room/2 || c.MemTableBytes > room/16 {
 			t.Errorf("with %d bytes the caches have %d, %d and %d, a memtable %d", limit,
 				c.CacheBytes, c.RowCacheBytes, c.EntryCacheBytes, c.MemTableBytes)

@@ -1,0 +1,57 @@
+package server
+
+import (
+	"github.com/flotilla-kv/flotilla/internal/defaults"
+	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/ranges"
+)
+
+// MemoryPlan divides a node's memory. The sizes are ceilings, not reservations: on a small node
+// they add up to more than its memory, and only the block cache yields (block_cache.go). The caches
+// total less than half, because the garbage collector needs headroom. TestLargeCalls in
+// test/process fills watches, caches and requests together.
+//
+// Three limits follow from these sizes, and take no further memory: the largest call and the number
+// of calls (membudget.Budget), and the blocks that are loaded at once (blockLoads).
+type MemoryPlan struct {
+	// Runtime is the Go runtime's soft limit. The rest is mainly for the kernel's socket buffers.
+	Runtime int64
+
+	BlockCache, RowCache, EntryCache int64
+	MemTable                         int64 // each of store.MaxMemTables
+	LoadedReplicas                   int64 // at defaults.LoadedReplicaBytes each
+
+	Requests, ChangeBuffers, Watches int64
+}
+
+const (
+	minMemory = 64 << 20 // below this, the shares would be too small to work
+	// The row cache is meant for a few hot keys, and preallocates tables in proportion to its size.
+	maxRowCacheBytes = 256 << 20
+	// maxMemTableBytes bounds the journal that a restart replays. The engine's levels and tables
+	// grow with the memtable, so a larger one makes compactions rewrite less.
+	maxMemTableBytes = 256 << 20
+)
+
+// PlanMemory returns the default sizes for a node that may use limit bytes.
+func PlanMemory(limit int64) MemoryPlan {
+	p := MemoryPlan{Runtime: limit - limit/8}
+	limit = max(limit, minMemory)
+	p.BlockCache = limit / 4
+	p.RowCache = min(limit/16, maxRowCacheBytes)
+	p.EntryCache = min(limit/16, defaults.EntryCacheBytes)
+	p.MemTable = min(limit/32, maxMemTableBytes)
+	p.LoadedReplicas = limit / defaults.LoadedShare
+	p.Requests = min(limit/8, defaults.ClientBytes)
+	p.ChangeBuffers = min(p.Requests, ranges.MaxChangeBufferBytes)
+	p.Watches = int64(membudget.WatchLimit(p.Runtime, int(p.Requests)))
+	return p
+}
+
+// blockLoads returns how many of the largest blocks fit into an eighth of the node's memory. The
+// budget for requests is that much on a small node, and half of the default block cache on any.
+func blockLoads(requests, blockCache int64) int64 {
+	const minLoads = 4
+	return max(max(requests, blockCache/2)/kv.DefaultMaxValueBytes, minLoads)
+}
