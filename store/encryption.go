@@ -160,10 +160,14 @@ func (s *Store) sealWithFirstKey() error {
 	}
 	// A table on a bad sector is only a fault, as in a plain store. But during a rotation it may
 	// still need an old key, which the administrator will discard once the node runs.
-	switch err := cmp.Or(h.failed, s.reseal(h.stale)); {
-	case err != nil && len(s.o.Keys) > 1:
+	rotating := len(s.o.Keys) > 1
+	if h.failed == nil || !rotating {
+		err = s.reseal(h.stale)
+	}
+	switch err = cmp.Or(h.failed, err); {
+	case err != nil && rotating:
 		return openError(s.o.Dir, ErrUnreadable, causeOf(err),
-			"check the disk and the directory's permissions, and start again with the same keys")
+			"check the disk and the directory's permissions, and start again with the same keys; if the error persists, replace the node")
 	case err != nil:
 		s.o.Logger.Warn("cannot check or repair the encryption header of a file", "error", err)
 	}

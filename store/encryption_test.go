@@ -236,7 +236,20 @@ func TestARotationDoesNotSkipAFileThatItCannotRead(t *testing.T) {
 	if _, corrupt := Corrupt(err); err == nil || corrupt || !strings.Contains(err.Error(), table) {
 		t.Errorf("corrupt: %v, %v", corrupt, err)
 	}
-	wantPlanted(t, disk, keysOf(2, 1))
+	wantPlanted(t, disk, keysOf(1)) // the rotation has not begun
+}
+
+func TestASlotThatCannotBeRepairedDoesNotStopTheStore(t *testing.T) {
+	t.Parallel()
+	disk := plantedStore(t, keysOf(1))
+	table := newestFile(t, disk, "", ".sst")
+	destroySlots(t, disk, table, 0)
+	wantPlanted(t, errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if op.Path == table && op.Kind == errorfs.OpFileWriteAt {
+			return syscall.EIO
+		}
+		return nil
+	})), keysOf(1))
 }
 
 func TestOneDamagedSlotHealsAndTwoAreCorruption(t *testing.T) {

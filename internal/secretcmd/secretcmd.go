@@ -37,11 +37,21 @@ func Run(ctx context.Context, line string) ([]byte, error) {
 	case stdout.full || stderr.full:
 		return nil, fmt.Errorf("%s printed more than %d bytes", args[0], maxOutputBytes)
 	case exited:
-		return nil, fmt.Errorf("%s failed with %v: %.200q", args[0], err, bytes.TrimSpace(stderr.data))
+		return nil, fmt.Errorf("%s failed with %v: %q", args[0], err, excerpt(stderr.data))
 	case err != nil && !errors.Is(err, exec.ErrWaitDelay):
 		return nil, fmt.Errorf("%s cannot be run: %v", args[0], err)
 	}
 	return stdout.data, nil
+}
+
+// excerpt returns the first words of a message. It cuts none, so that the caller can still
+// recognize a secret among them.
+func excerpt(message []byte) []byte {
+	const maxBytes = 200
+	if message = bytes.TrimSpace(message); len(message) <= maxBytes {
+		return message
+	}
+	return message[:max(bytes.LastIndexAny(message[:maxBytes+1], " \t\n"), 0)]
 }
 
 // limitedBuffer fails once it is full, which closes the command's pipe.

@@ -136,10 +136,12 @@ func TestAnEncryptedNodeStoresNoPlaintext(t *testing.T) {
 	c.AwaitHealthy(wait.Timeout)
 	n3.Kill()
 
-	// Destroy both slots of the header. The engine keeps older manifests, but reads only the last.
+	// Destroy both slots of the header. The kill may have left a manifest that is not in use yet.
 	manifests, err := filepath.Glob(filepath.Join(n3.Data, "engine/MANIFEST-*"))
 	noError(t, err)
-	noError(t, overwriteStart(slices.Max(manifests), 8<<10))
+	for _, manifest := range manifests {
+		noError(t, overwriteStart(manifest, 8<<10))
+	}
 	useKeys(t, n3, second)
 	n3.Start()
 	c.awaitHealed(n3, 4)

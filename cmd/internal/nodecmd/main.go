@@ -158,5 +158,5 @@ func noArguments(cmd *cobra.Command, args []string) error {
 		return nil
 	}
 	return usageError{fmt.Errorf("%s takes no arguments, but %q was given",
-		cmd.CommandPath(), args[0])}
+		cmd.CommandPath(), storekey.Redact(args[0]))}
 }

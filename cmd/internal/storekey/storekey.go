@@ -53,7 +53,7 @@ func Load(ctx context.Context, fs *pflag.FlagSet, dataDir string) (keys encfs.Ke
 	if err == nil {
 		return keys, preventCoreDumps()
 	}
-	err = errors.New(redact(err.Error()))
+	err = errors.New(Redact(err.Error()))
 	if id := (store.Directory{FS: vfs.Default, Path: dataDir}).NeededKey(); id != "" {
 		return nil, fmt.Errorf("%w; %q needs store key %s", err, dataDir, id)
 	}
@@ -74,11 +74,11 @@ func isKey(text string) bool {
 	return err == nil
 }
 
-// redact hides what resembles a key, or most of one. A key may be given in place of a path or a
+// Redact hides what resembles a key, or most of one. A key may be given in place of a path or a
 // command, and a command may print one in an error.
-func redact(text string) string {
+func Redact(text string) string {
 	const minCapitals = 10 // a key in base64 has about 17, and a path has few
-	resemblesKey := regexp.MustCompile(`[A-Za-z0-9+/]{40,}=?`)
+	resemblesKey := regexp.MustCompile(`[A-Za-z0-9+/_-]{40,}=?`)
 	return resemblesKey.ReplaceAllStringFunc(text, func(run string) string {
 		capitals := len(regexp.MustCompile(`[A-Z]`).FindAllString(run, -1))
 		if capitals >= minCapitals || strings.HasSuffix(run, "=") || !strings.Contains(run, "/") {
@@ -91,7 +91,7 @@ func redact(text string) string {
 func fromFile(ctx context.Context, path, dataDir string) (encfs.Keys, error) {
 	var text []byte
 	read := make(chan error, 1)
-	go func() { // a pipe may have no writer
+	go func() { //lint:allow bare-go opening a pipe without a writer cannot be interrupted
 		var err error
 		text, err = readFile(path)
 		read <- err

@@ -1,6 +1,7 @@
 package storekey
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"os"
@@ -51,6 +52,9 @@ func TestWhereKeysComeFrom(t *testing.T) {
 		{"--store-key=" + secret + "," + secret, "no such file"},
 		{"--store-key-command=" + secret + " " + secret, "cannot be run"},
 		{`--store-key-command=sh -c 'cat "my key" >&2; exit 3'`, "exit status 3"},
+		{fmt.Sprintf(`--store-key-command=sh -c 'echo %0170d %s >&2; exit 3'`, 0, secret), "exit status 3"},
+		{"--store-key=" + secret[:20] + "-_" + secret[22:] + ",x", "no such file"},
+		{"--store-key=/run/credentials/a-rather-long-name-of-a-unit/key", "/a-rather-long-name-of-a-unit/key"},
 		{"--store-key=short", "line 1 is not a key"},
 		{"--store-key=/dev/zero", "too large"},
 		{"--store-key=link", "inside the data directory"},
@@ -69,5 +73,21 @@ func TestWhereKeysComeFrom(t *testing.T) {
 			strings.Contains(fmt.Sprint(err), secret[:20]) {
 			t.Errorf("%s: got %v, %v", c[0], keys, err)
 		}
+	}
+}
+
+func TestWaitingForAPipeCanBeInterrupted(t *testing.T) {
+	t.Parallel()
+	r, w, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Close()
+	defer w.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err = fromFile(ctx, fmt.Sprint("/dev/fd/", r.Fd()), "data")
+	if !strings.Contains(fmt.Sprint(err), "stopped") {
+		t.Error(err)
 	}
 }
