@@ -25,8 +25,8 @@
 // CTR is secure as long as no two different bytes are encrypted with the same key at the same
 // offset. Four rules ensure that:
 //
-//  1. Only Create makes a file key, and it draws each from crypto/rand. A reused name gets a new
-//     key.
+//  1. Only Create makes a file key, and it draws each from crypto/rand, except in the
+//     simulator. A reused name gets a new key.
 //  2. Only the handle that Create returns can encrypt. Open returns a handle that cannot write, and
 //     OpenReadWrite and ReuseForWrite fail. After a crash, nobody can write under the key again.
 //  3. That handle encrypts only at its position, which advances with each byte that it encrypts.

@@ -191,13 +191,22 @@ func TestEveryWayToEncryptAnOffsetTwiceFails(t *testing.T) {
 	refused("a write after a failed one")(created.Write([]byte("xy")))
 }
 
+func TestEachSealHasItsOwnNonce(t *testing.T) {
+	t.Parallel()
+	key, fileKey := keysOf(t, 1)[0], make([]byte, keyBytes)
+	if first := key.seal(fileKey); bytes.Equal(first[nonceAt:sealedAt], key.seal(fileKey)[nonceAt:sealedAt]) {
+		t.Error("a nonce is used twice")
+	}
+}
+
 func TestWhatAHeaderMeans(t *testing.T) {
 	t.Parallel()
 	secret, keys := []byte("a secret value"), keysOf(t, 1)
 	disk := newDisk(t)
 	write(t, Wrap(disk, "data", keys), path, secret)
 	stored := mustRead(t, disk, path)
-	good, damaged, foreign := stored[:blockBytes], make([]byte, blockBytes), keysOf(t, 2)[0].seal(newSecret())
+	good, damaged := stored[:blockBytes], make([]byte, blockBytes)
+	foreign := keysOf(t, 2)[0].seal(make([]byte, keyBytes))
 	changed := func(at int) []byte { // with a correct checksum
 		block := bytes.Clone(good)
 		block[at]++

@@ -46,7 +46,7 @@ func (e *encryptingFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, e
 	if err != nil || e.isPlain(name) {
 		return raw, err
 	}
-	fileKey := newSecret()
+	fileKey := e.keys[0].newFileKey()
 	block := e.keys[0].seal(fileKey)
 	if _, err := raw.Write(slices.Repeat(block, slots)); err != nil {
 		return nil, errors.Join(err, raw.Close(), e.FS.Remove(name))

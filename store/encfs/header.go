@@ -20,8 +20,9 @@ const (
 	// The offsets in a slot.
 	versionAt  = len(magic)
 	keyIDAt    = versionAt + 4
-	sealedAt   = keyIDAt + keyIDBytes
-	checksumAt = sealedAt + 12 + keyBytes + 16 // with GCM's nonce and tag
+	nonceAt    = keyIDAt + keyIDBytes
+	sealedAt   = nonceAt + 12
+	checksumAt = sealedAt + keyBytes + 16 // with GCM's tag
 	slotBytes  = checksumAt + 4
 )
 
@@ -47,7 +48,9 @@ func (k Key) seal(fileKey []byte) []byte {
 	head := append(binary.BigEndian.AppendUint32([]byte(magic), formatVersion), k.id[:]...)
 	block := make([]byte, blockBytes)
 	copy(block, head)
-	copy(block[sealedAt:], k.aead.Seal(nil, nil, fileKey, head))
+	nonce := block[nonceAt:sealedAt]
+	k.random(nonce)
+	copy(block[sealedAt:], k.aead.Seal(nil, nonce, fileKey, head))
 	binary.BigEndian.PutUint32(block[checksumAt:], checksum(block))
 	return block
 }
@@ -76,7 +79,7 @@ func (keys Keys) readSlot(f io.ReaderAt, index int) slot {
 		if k.id != id {
 			continue
 		}
-		fileKey, err := k.aead.Open(nil, nil, b[sealedAt:checksumAt], b[:sealedAt])
+		fileKey, err := k.aead.Open(nil, b[nonceAt:sealedAt], b[sealedAt:checksumAt], b[:nonceAt])
 		if err != nil {
 			return slot{err: ErrDamaged}
 		}

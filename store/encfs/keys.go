@@ -28,6 +28,8 @@ type Keys []Key
 type Key struct {
 	id   [keyIDBytes]byte
 	aead cipher.AEAD
+	// random fills file keys and nonces.
+	random func([]byte)
 }
 
 // String returns the key's ID, which is not secret.
@@ -48,7 +50,8 @@ func (keys Keys) Has(id string) bool {
 
 // GenerateKey returns the text of a key file with a new key, and the key's ID.
 func GenerateKey() (text []byte, id string) {
-	secret := newSecret()
+	secret := make([]byte, keyBytes)
+	secureRandom(secret)
 	id = deriveKey(secret).String()
 	return fmt.Appendf(nil, "# Flotilla store key %s. The data cannot be read without it.\n%s\n",
 		id, base64.StdEncoding.EncodeToString(secret)), id
@@ -85,17 +88,30 @@ func decodeSecret(line string) []byte {
 	return nil
 }
 
-func newSecret() []byte {
-	secret := make([]byte, keyBytes)
-	_, _ = rand.Read(secret) // never returns an error
-	return secret
+// ForSimulation returns keys that do not draw from crypto/rand, and are therefore not secure. The
+// simulator seeds that generator for Raft, and files are created in an order that it does not
+// control. random must be safe for concurrent use.
+func (keys Keys) ForSimulation(random func([]byte)) Keys {
+	keys = slices.Clone(keys)
+	for i := range keys {
+		keys[i].random = random
+	}
+	return keys
+}
+
+func secureRandom(p []byte) { _, _ = rand.Read(p) } // never returns an error
+
+func (k Key) newFileKey() []byte {
+	fileKey := make([]byte, keyBytes)
+	k.random(fileKey)
+	return fileKey
 }
 
 func deriveKey(secret []byte) Key {
 	id := mustDerive(hkdf.Key(sha256.New, secret, nil, "flotilla store key ID", keyIDBytes))
 	sealing := mustDerive(hkdf.Key(sha256.New, secret, nil, "flotilla store key seal", keyBytes))
-	aead := mustDerive(cipher.NewGCMWithRandomNonce(newCipher(sealing)))
-	return Key{[keyIDBytes]byte(id), aead}
+	aead := mustDerive(cipher.NewGCM(newCipher(sealing)))
+	return Key{[keyIDBytes]byte(id), aead, secureRandom}
 }
 
 func newCipher(key []byte) cipher.Block { return mustDerive(aes.NewCipher(key)) }

@@ -1,7 +1,9 @@
 package sim
 
 import (
+	"crypto/sha256"
 	"fmt"
+	"sync/atomic"
 
 	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/store/encfs"
@@ -21,5 +23,12 @@ func (n *node) storeKeys() encfs.Keys {
 	}
 	keys, err := encfs.ParseKeys(text)
 	invariant.Check(err == nil, "store keys: %v", err)
-	return keys
+	// No trace depends on the ciphertext, so files may draw their keys in any order.
+	seed, incarnation := n.sim.options.Seed, n.incarnation
+	var draws atomic.Uint64
+	return keys.ForSimulation(func(p []byte) {
+		name := fmt.Appendf(nil, "%d %d %d", seed, incarnation, draws.Add(1))
+		sum := sha256.Sum256(name)
+		copy(p, sum[:])
+	})
 }
