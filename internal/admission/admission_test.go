@@ -18,8 +18,10 @@ func TestWhoIsCharged(t *testing.T) {
 		{Caller{User: "ann"}, Caller{User: "ann"}, fairshare.Tenant{User: "ann"}, "ann"},
 		{Caller{Stream: 7}, Caller{Stream: 7}, fairshare.Tenant{Stream: 7}, ""},
 		{Caller{Keyspace: "k"}, Caller{Keyspace: "k"}, fairshare.Tenant{Keyspace: "k"}, "k"},
-		{Caller{User: "ann", Keyspace: "k"}, Caller{User: "ann"}, fairshare.Tenant{Keyspace: "k", User: "ann"}, "ann"},
-		{Caller{KeyspaceUser: "b", Keyspace: "k"}, Caller{Keyspace: "k"}, fairshare.Tenant{Keyspace: "k", User: "b"}, "k"},
+		{Caller{User: "ann", Keyspace: "k"}, Caller{User: "ann"},
+			fairshare.Tenant{Keyspace: "k", User: "ann"}, "ann"},
+		{Caller{KeyspaceUser: "b", Keyspace: "k"}, Caller{Keyspace: "k"},
+			fairshare.Tenant{Keyspace: "k", User: "b"}, "k"},
 	} {
 		if who := c.caller; who.RateKey() != c.rateKey || who.Tenant() != c.tenant || who.Owner() != c.owner {
 			t.Errorf("%+v: rate of %+v, share of %+v, reserve of %q", who, who.RateKey(), who.Tenant(), who.Owner())

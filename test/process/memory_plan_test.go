@@ -65,8 +65,8 @@ func (r *memoryRig) fillWatches(t *testing.T, address string) (open int) {
 		r.check(err)
 		for i := range perStream {
 			create := &pb.WatchCreateRequest{Key: fmt.Appendf(nil, "idle/%d", open+i)}
-			// Recv returns the cause of a failure.
-			_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
+			request := &pb.WatchRequest_CreateRequest{CreateRequest: create}
+			_ = stream.Send(&pb.WatchRequest{RequestUnion: request}) // Recv returns the cause
 		}
 		for range perStream {
 			if reply, err := stream.Recv(); err != nil || reply.GetCanceled() {

@@ -144,7 +144,8 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 	if !fs.Changed("max-loaded-replicas") {
 		c.MaxLoadedReplicas = int(plan.LoadedReplicas / defaults.LoadedReplicaBytes)
 	}
-	c.EntryCacheBytes, c.MemTableBytes, c.ClientBytes = plan.EntryCache, plan.MemTable, plan.Requests
+	c.EntryCacheBytes, c.MemTableBytes = plan.EntryCache, plan.MemTable
+	c.ClientBytes = plan.Requests
 }
 
 // heapLimit returns the part of a memory limit that is left for the Go heap. If the engine
