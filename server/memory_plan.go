@@ -9,8 +9,8 @@ import (
 
 // MemoryPlan divides a node's memory. The sizes are ceilings, not reservations: on a small node
 // they add up to more than its memory, and only the block cache yields (block_cache.go). The caches
-// total less than half, because the garbage collector needs headroom. TestLargeCalls in
-// test/process fills watches, caches and requests together.
+// total less than half, because the garbage collector needs headroom. A test fills watches, caches
+// and requests together (test/process/memory_plan_test.go).
 //
 // Three limits follow from these sizes, and take no further memory: the largest call and the number
 // of calls (membudget.Budget), and the blocks that are loaded at once (blockLoads).
@@ -22,7 +22,10 @@ type MemoryPlan struct {
 	MemTable                         int64 // each of store.MaxMemTables
 	LoadedReplicas                   int64 // at defaults.LoadedReplicaBytes each
 
-	Requests, ChangeBuffers, Watches int64
+	Requests int64
+	// A running node derives these in the same way, from the budget for requests and from the
+	// runtime's limit, because both can change.
+	ChangeBuffers, Watches int64
 }
 
 const (

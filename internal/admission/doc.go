@@ -5,24 +5,29 @@
 //
 // # The limits that a request can meet, in order
 //
-//  1. Connections to the port, and streams on the connection (server/internal/connlimit, and each
-//     port's gRPC options).
-//  2. The size of the message, and memory to receive it (internal/membudget). A native stream also
-//     bounds its requests in flight, and then stops reading (server/kvservice).
-//  3. Authentication and permissions. Only now is the Caller known.
-//  4. Calls in progress, by Caller.Owner (Port.BeginCall). A batch of the public API and a pipeline
-//     of an etcd stream have smaller counts of their own. The etcd API checks this after step 5.
+//  1. Connections to the port (server/internal/connlimit), streams on the connection, and the
+//     port's streams of native clients and of etcd clients.
+//  2. Authentication, which yields the Caller: once for a native stream, and for each call of the
+//     public API. The etcd API does this after step 4, and bounds concurrent logins.
+//  3. Calls in progress, by Caller.Owner (Port.BeginCall), with smaller counts for the public API's
+//     batches and for the pipelines of etcd streams. The etcd API checks this after step 5. A
+//     native stream instead bounds its own requests, and then stops reading. Admin calls have a
+//     count of their own.
+//  4. The size of the message, memory to receive it, and for a large one a turn to run
+//     (internal/membudget).
 //  5. --user-rate, by Caller.RateKey (Port.Reserve). The etcd API delays a call, and the others
 //     reject it.
 //  6. The fair share, by Caller.Tenant (Port.AwaitShare). A native stream keeps a backlog instead
 //     of waiting. A leader schedules forwarded scans and etcd requests again.
-//  7. For a watch, its idle memory and the number of watches (internal/membudget). For a large
-//     request, a turn to run.
+//  7. For a watch, its idle memory and the number of watches (internal/membudget). For an etcd
+//     snapshot, one at a time on each port.
 //  8. At the leader: the cluster's mode, quotas, free disk space, the engine's backpressure, the
-//     range's admission queue and locks, and the Raft worker's inbox (ranges, multiraft).
+//     range's admission queue and locks, the Raft worker's inbox, and a scan's time in its queue
+//     (ranges, multiraft).
 //  9. Memory for the response, until the client has read it (internal/membudget).
 //
-// Keep-alives are exempt from steps 4 to 6, because an expired lease would add to an overload.
-// The counts of steps 2, 4 and 7 have a reserve for users who hold little (internal/userlimit).
+// An expired lease would add to an overload, so keep-alives pass Port.BeginCall and the rate limit.
+// They skip step 6, except that those of the etcd API wait in a share of their own. The counts of
+// steps 3, 4 and 7 have a reserve for users who hold little (internal/userlimit).
 // docs/reference/limits.md has the values and the errors.
 package admission

@@ -51,7 +51,7 @@ func excerpt(message []byte) []byte {
 	if message = bytes.TrimSpace(message); len(message) <= maxBytes {
 		return message
 	}
-	return message[:max(bytes.LastIndexAny(message[:maxBytes+1], " \t\n"), 0)]
+	return message[:max(bytes.LastIndexAny(message[:maxBytes+1], " \t\n\",:"), 0)]
 }
 
 // limitedBuffer fails once it is full, which closes the command's pipe.

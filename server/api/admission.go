@@ -46,6 +46,9 @@ func (c *call) tryEnter() bool {
 }
 
 func (c *call) withinRate(n int) bool {
+	if c.s.cfg.Port.Rate == 0 { // saves reading the clock
+		return true
+	}
 	_, ok := c.s.cfg.Port.Reserve(c.charged(), time.Now(), n, 0)
 	return ok
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // The ceilings of server.MemoryPlan add up to more than a node of 512 MiB has. It must survive a
-// load that reaches for all of them.
+// load that fills the largest of them together.
 func TestLargeCallsBesideFullWatchesAndCaches(t *testing.T) {
 	if !*memoryAll { // not parallel, because it uses all cores
 		t.Skip("SKIPPED without -memory.all: make process-alone runs this test")

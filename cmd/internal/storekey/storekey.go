@@ -78,6 +78,7 @@ func isKey(text string) bool {
 // command, and a command may print one in an error.
 func Redact(text string) string {
 	const minCapitals = 10 // a key in base64 has about 17, and a path has few
+	text = regexp.MustCompile(`[0-9a-fA-F]{40,}`).ReplaceAllString(text, "[redacted]")
 	resemblesKey := regexp.MustCompile(`[A-Za-z0-9+/_-]{40,}=?`)
 	return resemblesKey.ReplaceAllStringFunc(text, func(run string) string {
 		capitals := len(regexp.MustCompile(`[A-Z]`).FindAllString(run, -1))

@@ -76,6 +76,13 @@ func TestWhereKeysComeFrom(t *testing.T) {
 	}
 }
 
+func TestAHexadecimalKeyInAPathIsRedacted(t *testing.T) {
+	t.Parallel()
+	if got := Redact("secret/key-" + strings.Repeat("3f", 32)); got != "secret/key-[redacted]" {
+		t.Error(got)
+	}
+}
+
 func TestWaitingForAPipeCanBeInterrupted(t *testing.T) {
 	t.Parallel()
 	r, w, err := os.Pipe()
