@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -51,6 +53,46 @@ func TestErrorOfAWriteAtItsDeadline(t *testing.T) {
 				}
 				if s.Fates(nil); attempts < 2 {
 					t.Errorf("got %d attempts, want retries", attempts)
+				}
+			})
+		})
+	}
+}
+
+// A retry that is in flight when the context ends would turn a refusal into an unknown outcome. So
+// retries stop early, with either kind of timeout, wherever in their cycle it falls.
+func TestRefusedWritesAreNotRetriedJustBeforeTheirTimeout(t *testing.T) {
+	t.Parallel()
+	type timeoutFunc func(context.Context, time.Duration) (context.Context, context.CancelFunc)
+	for name, withTimeout := range map[string]timeoutFunc{
+		"deadline": context.WithTimeout,
+		"idle timeout": func(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
+			ctx, keepAlive, cancel := ctxtime.WithIdleTimeout(ctx, d)
+			time.Sleep(d / 2)
+			keepAlive()
+			return ctx, cancel
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := startFake(t, 3)
+				c := s.open(t)
+				var last atomic.Pointer[time.Time]
+				s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+					if r.Verb != kv.VerbDelete {
+						return clienttest.Serve
+					}
+					last.Store(new(time.Now()))
+					return clienttest.Refuse
+				})
+				for timeout := time.Second; timeout < 3*time.Second; timeout += 100 * time.Millisecond {
+					ctx, cancel := withTimeout(t.Context(), timeout)
+					_, err := c.Delete(ctx, []byte("k"))
+					cancel()
+					left := time.Since(*last.Load())
+					if !errors.Is(err, client.ErrUnavailable) || left < timeout/10 || left > timeout/10+time.Second/2 {
+						t.Errorf("timeout %v: the last attempt had %v left: %v", timeout, left, err)
+					}
 				}
 			})
 		})

@@ -3,6 +3,7 @@ package ctxtime
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"time"
 )
 
@@ -13,13 +14,45 @@ func WithIdleTimeout(ctx context.Context, d time.Duration) (
 ) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	timer := time.AfterFunc(d, func() { cancel(context.DeadlineExceeded) })
-	return idleContext{ctx}, func() { timer.Reset(d) }, func() { timer.Stop(); cancel(nil) }
+	idle := &idleContext{Context: ctx}
+	keepAlive = func() {
+		idle.expiry.Store(new(time.Now().Add(d)))
+		timer.Reset(d)
+	}
+	keepAlive()
+	return idle, keepAlive, func() { timer.Stop(); cancel(nil) }
 }
 
-// idleContext reports a lack of progress as a timeout, not as a cancellation.
-type idleContext struct{ context.Context }
+// Expiry is like ctx.Deadline, but also considers when an idle timeout expires without further
+// progress.
+func Expiry(ctx context.Context) (end time.Time, bounded bool) {
+	end, bounded = ctx.Deadline()
+	idle, ok := ctx.Value(idleKey{}).(*idleContext)
+	if !ok || idle.Done() != ctx.Done() { // context.WithoutCancel keeps the value, but not the timeout
+		return end, bounded
+	}
+	if expiry := *idle.expiry.Load(); !bounded || expiry.Before(end) {
+		return expiry, true
+	}
+	return end, true
+}
 
-func (c idleContext) Err() error {
+type idleKey struct{}
+
+// idleContext reports a lack of progress as a timeout, not as a cancellation.
+type idleContext struct {
+	context.Context
+	expiry atomic.Pointer[time.Time]
+}
+
+func (c *idleContext) Value(key any) any {
+	if key == (idleKey{}) {
+		return c
+	}
+	return c.Context.Value(key)
+}
+
+func (c *idleContext) Err() error {
 	err := c.Context.Err()
 	if err != nil && errors.Is(context.Cause(c.Context), context.DeadlineExceeded) {
 		return context.DeadlineExceeded
