@@ -24,6 +24,8 @@ type workload struct {
 const overloadLimit = 64 * mib
 
 func (w workload) call(ctx context.Context, b *Budget) (completed bool) {
+	// Calls that are granted together would wake in the scheduler's order, which no seed fixes.
+	skew := time.Duration(time.Now().UnixNano()) % (100 * time.Microsecond)
 	ctx, cancel := context.WithTimeout(ctx, w.timeout)
 	defer cancel()
 	c := b.ConnAt(nil).Claim(map[bool]Stage{false: Call, true: Native}[w.native])
@@ -33,7 +35,7 @@ func (w workload) call(ctx context.Context, b *Budget) (completed bool) {
 		if !w.reserve(ctx, c) {
 			return false
 		}
-		time.Sleep(time.Millisecond) // to fetch the page
+		time.Sleep(time.Millisecond + skew) // to fetch the page
 	}
 	c.SetPaging(false)
 	// The client of a native stream cannot cancel a response.
