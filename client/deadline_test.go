@@ -90,7 +90,8 @@ func TestRefusedWritesAreNotRetriedJustBeforeTheirTimeout(t *testing.T) {
 					_, err := c.Delete(ctx, []byte("k"))
 					cancel()
 					left := time.Since(*last.Load())
-					if !errors.Is(err, client.ErrUnavailable) || left < timeout/10 || left > timeout/10+time.Second/2 {
+					early := left - timeout/10
+					if !errors.Is(err, client.ErrUnavailable) || early < 0 || early > time.Second/2 {
 						t.Errorf("timeout %v: the last attempt had %v left: %v", timeout, left, err)
 					}
 				}

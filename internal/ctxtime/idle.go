@@ -28,7 +28,8 @@ func WithIdleTimeout(ctx context.Context, d time.Duration) (
 func Expiry(ctx context.Context) (end time.Time, bounded bool) {
 	end, bounded = ctx.Deadline()
 	idle, ok := ctx.Value(idleKey{}).(*idleContext)
-	if !ok || idle.Done() != ctx.Done() { // context.WithoutCancel keeps the value, but not the timeout
+	// context.WithoutCancel keeps the value, but not the timeout.
+	if !ok || idle.Done() != ctx.Done() {
 		return end, bounded
 	}
 	if expiry := *idle.expiry.Load(); !bounded || expiry.Before(end) {
