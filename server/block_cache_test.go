@@ -35,6 +35,23 @@ func TestBlockCacheYieldsOnlyWhileTheHeapIsNearlyFull(t *testing.T) {
 	}
 }
 
+func TestRowCacheYieldsFromWhenTheBlockCacheIsExhaustedUntilItHasGrownBack(t *testing.T) {
+	t.Parallel()
+	y := cacheYield{cache: 1024}
+	expect := func(when string, want int64) {
+		t.Helper()
+		if got := y.apply(MemorySizes{RowCacheBytes: 400}).RowCacheBytes; got != want {
+			t.Fatalf("%s, the row cache has %d bytes, want %d", when, got, want)
+		}
+	}
+	y.update(3600, 1, 2500)
+	expect("while the block cache can yield", 400)
+	for y.update(3600, 2, 3500); y.bytes > 0; y.update(3600, 3, 1000) {
+		expect("until the block cache has grown back", 100)
+	}
+	expect("afterwards", 400)
+}
+
 func TestARunningNodeResizesItsBudgetAndCaches(t *testing.T) {
 	t.Parallel()
 	large := MemorySizes{CacheBytes: 64 << 20, EntryCacheBytes: 64 << 20, ClientBytes: 256 << 20}

@@ -8,9 +8,10 @@ import (
 )
 
 // MemoryPlan divides a node's memory. The sizes are ceilings, not reservations: on a small node
-// they add up to more than its memory, and only the block cache yields (block_cache.go). The caches
-// total less than half, because the garbage collector needs headroom. A test fills watches, caches
-// and requests together (test/process/memory_plan_test.go).
+// they add up to more than its memory. The block cache yields first, then the row cache
+// (block_cache.go), and last the watches (membudget.Budget.ShedWatchesIfNeeded). The caches total
+// less than half, because the garbage collector needs headroom. A test fills watches, caches and
+// requests together (test/process/memory_plan_test.go).
 //
 // Three limits follow from these sizes, and take no further memory: the largest call and the number
 // of calls (membudget.Budget), and the blocks that are loaded at once (blockLoads).

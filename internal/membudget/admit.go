@@ -98,6 +98,9 @@ func (b *Budget) withinShare(d demand) bool {
 
 // fits reports whether the node can spare the memory.
 func (b *Budget) fits(d demand) bool {
+	if b.pauses(d.claim.held + d.bytes) {
+		return false
+	}
 	r := d.rank()
 	if _, leaving := b.leaving(r); b.queue(r).running-d.own()-leaving < b.limit()/guaranteedShare {
 		return true
@@ -139,13 +142,17 @@ func (b *Budget) admit(d demand) {
 	c, r := d.claim, d.rank()
 	b.queue(r).countGrant(b.now(), c.held+d.bytes-d.own())
 	c.update(func() { c.class, c.held = r.class, c.held+d.bytes })
+	if d.bytes >= minPaced {
+		b.shedWatchesIfNeeded()
+	}
 }
 
 // borrow grants a demand from the reserve, by the rule of package userlimit, and reports whether it
 // did.
 func (b *Budget) borrow(d demand) bool {
 	c := d.claim
-	if c.user == "" || b.users.Of(c.user)+d.bytes > b.limit()/reserveShare-b.borrowed {
+	if c.user == "" || b.pauses(c.held+d.bytes) ||
+		b.users.Of(c.user)+d.bytes > b.limit()/reserveShare-b.borrowed {
 		return false
 	}
 	b.admit(d)

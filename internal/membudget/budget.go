@@ -57,6 +57,8 @@ type Budget struct {
 	watches watchCount
 	uploads atomic.Int64 // bytes that gRPC buffers for requests that wait to be received
 
+	readLive func() (limit, live int) // replaced in tests
+
 	mu       sync.Mutex
 	held     [stages]int
 	paging   int               // what the claims hold that are collecting pages
@@ -69,6 +71,8 @@ type Budget struct {
 	retryAt  time.Duration      // when the last refused request is due to return
 	favoured *Claim             // see reserveUpload
 	stats    Stats
+
+	pausedUntil time.Duration // see shedPause
 }
 
 // Stats describes a budget.
@@ -81,7 +85,7 @@ type Stats struct {
 
 // New returns a budget of limit bytes.
 func New(limit int64) *Budget {
-	b := &Budget{began: time.Now(), holders: map[*Conn]struct{}{}}
+	b := &Budget{began: time.Now(), holders: map[*Conn]struct{}{}, readLive: readLive}
 	b.size.Store(limit)
 	return b
 }

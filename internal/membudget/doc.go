@@ -28,7 +28,8 @@
 // beyond the limit. Each queue exceeds the limit by at most a sixteenth plus two claims.
 //
 // A client that stops sending or reading loses its connection if others need the memory, and so
-// does one that trickles, if another call would otherwise fail (evict.go).
+// does one that trickles, if another call would otherwise fail (evict.go). So do the clients
+// with the most watches, if the node is about to run out of memory (watches_shed.go).
 //
 // # Overload
 //

@@ -5,6 +5,7 @@ import (
 	"math"
 	"runtime/debug"
 	"sync"
+	"sync/atomic"
 
 	"github.com/flotilla-kv/flotilla/internal/userlimit"
 )
@@ -40,18 +41,35 @@ type WatchCost struct {
 type WatchStats struct {
 	Limit, Reserved int // in bytes
 	Refused         uint64
+	Shed            uint64 // connections
 }
 
 type watchCount struct {
+	shedUntil atomic.Int64 // on the clock of Budget.now; see ShedWatchesIfNeeded
+
 	mu       sync.Mutex
 	reserved userlimit.Counter
 	refused  uint64
+	shed     uint64
 	conns    map[*Conn]watchConn
 }
 
 type watchConn struct {
 	watches, bytes int
 	user           string // who is charged for bytes
+	// What its watches were admitted with; see WatchCost.Essential.
+	ordinary, essential int
+	shed                bool
+}
+
+func (c watchConn) total() int { return c.bytes + c.ordinary + c.essential }
+
+func (c *watchConn) add(essential bool, n int) {
+	if essential {
+		c.essential += n
+	} else {
+		c.ordinary += n
+	}
 }
 
 // WatchLimit returns half of the node's memory, of which the runtime's limit is seven eighths. The
@@ -63,13 +81,21 @@ func WatchLimit(runtimeLimit int64, messages int) int {
 	return int(runtimeLimit / 7 * 4)
 }
 
-func (b *Budget) watchLimit() int { return WatchLimit(debug.SetMemoryLimit(-1), b.limit()) }
+func (b *Budget) fullWatchLimit() int { return WatchLimit(debug.SetMemoryLimit(-1), b.limit()) }
+
+func (b *Budget) watchLimit() int {
+	limit := b.fullWatchLimit()
+	if b.shedding() {
+		return limit / shedShare
+	}
+	return limit
+}
 
 // WatchStats returns the current statistics.
 func (b *Budget) WatchStats() WatchStats {
 	b.watches.mu.Lock()
 	defer b.watches.mu.Unlock()
-	return WatchStats{b.watchLimit(), b.watches.reserved.Total(), b.watches.refused}
+	return WatchStats{b.watchLimit(), b.watches.reserved.Total(), b.watches.refused, b.watches.shed}
 }
 
 // Watch is the memory of an idle watch. It is not safe for concurrent use.
@@ -77,14 +103,16 @@ type Watch struct {
 	conn         *Conn
 	user         string
 	bytes, extra int
+	essential    bool
 }
 
 // AdmitWatch counts a watch, which the caller must release once, or returns ErrTooManyWatches.
 func (c *Conn) AdmitWatch(cost WatchCost) (*Watch, error) {
 	all, limit := &c.budget.watches, c.budget.watchLimit()
-	ceiling := limit + limit/essentialShare + limit/watchReserveShare
+	extra := c.budget.fullWatchLimit() / essentialShare
+	ceiling := limit + extra + limit/watchReserveShare
 	if cost.Essential {
-		limit += limit / essentialShare
+		limit += extra
 	}
 	all.mu.Lock()
 	defer all.mu.Unlock()
@@ -100,8 +128,9 @@ func (c *Conn) AdmitWatch(cost WatchCost) (*Watch, error) {
 	if all.conns == nil {
 		all.conns = map[*Conn]watchConn{}
 	}
+	conn.add(cost.Essential, cost.Bytes)
 	all.conns[c] = conn
-	return &Watch{conn: c, user: cost.User, bytes: cost.Bytes}, nil
+	return &Watch{conn: c, user: cost.User, bytes: cost.Bytes, essential: cost.Essential}, nil
 }
 
 // SetExtra records that the watch takes n bytes more than it was admitted with. That is never
@@ -127,6 +156,7 @@ func (w *Watch) Release() {
 	defer all.mu.Unlock()
 	all.reserved.Add(w.user, -w.bytes-w.extra)
 	conn := all.conns[w.conn]
+	conn.add(w.essential, -w.bytes)
 	if conn.watches--; conn.watches > 0 {
 		all.conns[w.conn] = conn
 		return

@@ -8,7 +8,7 @@ func (e Emitter) ClientMemory(s membudget.Stats) {
 	e.Gauge("client_memory_reserved_bytes", "The part of the memory budget that is reserved.", float64(s.Reserved))
 	e.Gauge("client_memory_waiting", "Calls and watches that wait for the memory budget.", float64(s.Waiting))
 	e.Counter("client_memory_refusals", "Times that the memory budget refused a message.", s.Refused)
-	e.Counter("client_memory_evictions", "Stalled connections that were closed because others needed their memory.", s.Evicted)
+	e.Counter("client_memory_evictions", "Connections that were closed for their memory: stalled ones, or those with the most watches.", s.Evicted)
 }
 
 // WatchMemory emits the state of the memory for idle watches.

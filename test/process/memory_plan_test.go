@@ -8,6 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/rpc"
 )
@@ -23,6 +24,7 @@ func TestLargeCallsBesideFullWatchesAndCaches(t *testing.T) {
 	for _, address := range r.etcd {
 		t.Logf("%d watchers on %s", r.fillWatches(t, address), address)
 	}
+	r.ordinaryCallsKeepTheWatches(t)
 	caller := together(slices.Concat(r.nativeCalls(), r.apiCalls(), r.etcdCalls())).prepare()
 	for _, slow := range []bool{false, true} {
 		r.flood(t, caller, slow)
@@ -31,6 +33,26 @@ func TestLargeCallsBesideFullWatchesAndCaches(t *testing.T) {
 				t.Fatalf("node %d was killed for lack of memory (%v)", i+1, err)
 			}
 		}
+	}
+}
+
+// ordinaryCallsKeepTheWatches makes large calls one at a time, for which no watch must yield.
+func (r *memoryRig) ordinaryCallsKeepTheWatches(t *testing.T) {
+	conn, err := rpc.Dial(r.etcd[0])
+	r.check(err)
+	defer func() { _ = conn.Close() }()
+	etcd, value := pb.NewKVClient(conn), noise(1_500_000)
+	for i := range largeValues {
+		_, err = etcd.Put(t.Context(), &pb.PutRequest{Key: largeKey(i), Value: value})
+		r.check(err)
+		_, err = etcd.Range(t.Context(), &pb.RangeRequest{Key: largeKey(0), RangeEnd: largeKey(5)},
+			grpc.MaxCallRecvMsgSize(memoryLimit))
+		r.check(err)
+		_, err = r.db.Get(t.Context(), largeKey(i))
+		r.check(err)
+	}
+	if n := r.total(t, "flotilla_client_memory_evictions_total"); n > 0 {
+		t.Errorf("ordinary calls closed %v connections", n)
 	}
 }
 
@@ -54,7 +76,7 @@ func (r *memoryRig) fillCaches(t *testing.T) {
 	t.Logf("the row caches hold %.0f bytes", r.total(t, "flotilla_row_cache_bytes"))
 }
 
-// fillWatches opens etcd watchers until the node refuses one. They stay open until the test ends.
+// fillWatches opens etcd watchers until the node refuses one. They stay open unless they are shed.
 func (r *memoryRig) fillWatches(t *testing.T, address string) (open int) {
 	conn, err := rpc.Dial(address)
 	r.check(err)
