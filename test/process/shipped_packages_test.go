@@ -39,11 +39,12 @@ ARCHS=amd64 FORMATS=deb PROGRAMS=$3 "$1.source/scripts/dist" "$1"`, old, previou
 
 func (g packagedGuest) encryptTheDisk() {
 	// A key file replaces the passphrase, and needs no costly key derivation.
-	const key = " --key-file /etc/volume.key"
-	block := strings.NewReplacer(
-		"luksFormat", "luksFormat --batch-mode --pbkdf pbkdf2 --pbkdf-force-iterations 1000"+key, "open", "open"+key,
-	).Replace(g.blocks("security.md", "Encrypting the disks")[0])
-	g.on(1, "head -c 32 /dev/urandom >/etc/volume.key\n"+block+`
+	g.on(1, `head -c 32 /dev/urandom >/etc/volume.key
+cryptsetup luksFormat --batch-mode --pbkdf pbkdf2 --pbkdf-force-iterations 1000 /dev/nvme1n1 /etc/volume.key
+cryptsetup open --key-file /etc/volume.key /dev/nvme1n1 flotilla
+mkfs.ext4 /dev/mapper/flotilla
+mkdir -p /var/lib/flotilla
+mount /dev/mapper/flotilla /var/lib/flotilla
 echo 'flotilla /dev/nvme1n1 /etc/volume.key luks,nofail' >>/etc/crypttab
 echo '/dev/mapper/flotilla /var/lib/flotilla ext4 nofail 0 2' >>/etc/fstab`)
 }
