@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/spf13/pflag"
+
+	"github.com/flotilla-kv/flotilla/server"
 )
 
 // durations returns the names of the duration flags.
@@ -159,4 +161,20 @@ func TestDefaultMergeThresholdFollowsRangeSize(t *testing.T) {
 
 func mentions(err error, text string) bool {
 	return err != nil && strings.Contains(err.Error(), text)
+}
+
+func TestTheBannerShowsTheSchemeThatTheHTTPPortServes(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		cfg  server.Config
+		want string
+	}{
+		{server.Config{}, " http://node:7081 "},
+		{server.Config{Certs: "certs"}, " https://node:7081 "},
+		{server.Config{Certs: "certs", OpenHTTP: true}, " http://node:7081 "},
+	} {
+		if got := startBlock(server.Info{HTTP: "node:7081"}, &c.cfg); !strings.Contains(got, c.want) {
+			t.Errorf("the banner lacks %q:\n%s", c.want, got)
+		}
+	}
 }
