@@ -47,6 +47,11 @@ func (m *monitoredStream) interrupt(err error) {
 
 // openStream admits a watch or keep-alive stream, and starts monitoring it.
 func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream, error) {
+	// A client would give up the watches that it fails to resume, so it must wait or go elsewhere.
+	method, _ := grpc.Method(ctx)
+	if method == pb.Watch_Watch_FullMethodName && s.cfg.Memory.Shedding() {
+		return nil, status.Error(codes.Unavailable, "etcdserver: this node is out of memory, and accepts no watches at present: try again, or use another node")
+	}
 	n := streamBytes
 	if m := memoryOf(ctx); m != nil && m.http != nil {
 		n += gatewayBytes

@@ -57,7 +57,7 @@ type watchCount struct {
 type watchConn struct {
 	watches, bytes int
 	user           string // who is charged for bytes
-	// What its watches were admitted with; see WatchCost.Essential.
+	// What its watches take; see WatchCost.Essential.
 	ordinary, essential int
 	shed                bool
 }
@@ -85,7 +85,7 @@ func (b *Budget) fullWatchLimit() int { return WatchLimit(debug.SetMemoryLimit(-
 
 func (b *Budget) watchLimit() int {
 	limit := b.fullWatchLimit()
-	if b.shedding() {
+	if b.Shedding() {
 		return limit / shedShare
 	}
 	return limit
@@ -143,7 +143,9 @@ func (w *Watch) SetExtra(n int) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	all.reserved.Add(w.user, n-w.extra)
-	w.extra = n
+	conn := all.conns[w.conn]
+	conn.add(w.essential, n-w.extra)
+	all.conns[w.conn], w.extra = conn, n
 }
 
 // Release ends the watch. It accepts nil.
@@ -156,7 +158,7 @@ func (w *Watch) Release() {
 	defer all.mu.Unlock()
 	all.reserved.Add(w.user, -w.bytes-w.extra)
 	conn := all.conns[w.conn]
-	conn.add(w.essential, -w.bytes)
+	conn.add(w.essential, -w.bytes-w.extra)
 	if conn.watches--; conn.watches > 0 {
 		all.conns[w.conn] = conn
 		return

@@ -34,7 +34,7 @@ func (b *Budget) ShedWatchesIfNeeded() {
 
 func (b *Budget) shedWatchesIfNeeded() {
 	limit := b.fullWatchLimit()
-	if b.WatchStats().Reserved <= limit/harmlessShare && !b.shedding() {
+	if b.WatchStats().Reserved <= limit/harmlessShare {
 		return
 	}
 	if !b.runsOut(b.readLive()) {
@@ -59,7 +59,8 @@ func (b *Budget) shedWatchesIfNeeded() {
 // pauses reports whether a claim of n bytes must wait for the node to recover.
 func (b *Budget) pauses(n int) bool { return n >= minPaced && b.now() < b.pausedUntil }
 
-func (b *Budget) shedding() bool { return int64(b.now()) < b.watches.shedUntil.Load() }
+// Shedding reports whether watches yield at present.
+func (b *Budget) Shedding() bool { return int64(b.now()) < b.watches.shedUntil.Load() }
 
 // runsOut reports whether live data leaves the collector too little room to keep up, or the claims
 // will not fit once they have been allocated and copied.
@@ -69,8 +70,10 @@ func (b *Budget) runsOut(limit, live int) bool {
 	// The largest message has the same size on every node. So a large node has room for a flood
 	// beside its watches, once its caches have yielded.
 	const floodBytes = 384 << 20
-	floodFits := b.WatchStats().Reserved+floodBytes+2*b.limit() < limit
-	return live > limit-limit/12 || live+expected > limit && !floodFits
+	watches := b.WatchStats().Reserved
+	floodFits := watches+floodBytes+2*b.limit() < limit
+	afterCachesYield := min(live, watches+limit/4)
+	return live > limit-limit/12 || afterCachesYield+expected > limit && !floodFits
 }
 
 // readLive returns the runtime's memory limit, and the stacks plus what the last collection kept.

@@ -32,7 +32,8 @@ func newWatchingNode(t *testing.T) *watchingNode {
 		}
 		return watchingClient{c, watch}
 	}
-	n.most, n.fewer = open(WatchCost{Bytes: 150 * mib}), open(WatchCost{Bytes: 70 * mib})
+	n.most, n.fewer = open(WatchCost{Bytes: 100 * mib}), open(WatchCost{Bytes: 70 * mib})
+	n.most.watch.SetExtra(50 * mib)
 	n.few, n.peers = open(WatchCost{Bytes: 4 * mib}), open(WatchCost{Bytes: 30 * mib, Essential: true})
 	return n
 }
@@ -108,18 +109,26 @@ func TestSheddingPausesLargeCallsAndKeepsWatchesOutForAWhile(t *testing.T) {
 	})
 }
 
-func TestAFloodClosesNoWatchesOnALargeNode(t *testing.T) {
+func TestNoWatchesAreClosedWhileTheCachesCanYieldEnough(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		b := New(1024 * mib)
-		b.readLive = func() (limit, live int) { return 7168 * mib, 4800 * mib }
-		if _, err := connect(t.Context(), b, mib).AdmitWatch(WatchCost{Bytes: 4000 * mib}); err != nil {
-			t.Fatal(err)
-		}
-		claim := b.ConnAt(nil).Claim(Call)
-		defer claim.Release()
-		if err := claim.TryGrow(1000 * mib); err != nil || b.WatchStats().Shed > 0 {
-			t.Errorf("%v, %+v", err, b.WatchStats())
-		}
-	})
+	for name, c := range map[string]struct{ memory, live, watches, claimed int }{
+		"a flood on a large node":            {8192, 4800, 4000, 1000},
+		"the largest list, and a full cache": {512, 298, 70, 56},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := New(int64(c.memory / 8 * mib))
+				b.readLive = func() (limit, live int) { return c.memory / 8 * 7 * mib, c.live * mib }
+				conn := connect(t.Context(), b, mib)
+				if _, err := conn.AdmitWatch(WatchCost{Bytes: c.watches * mib}); err != nil {
+					t.Fatal(err)
+				}
+				claim := b.ConnAt(nil).Claim(Call)
+				defer claim.Release()
+				if err := claim.TryGrow(c.claimed * mib); err != nil || b.WatchStats().Shed > 0 {
+					t.Errorf("%v, %+v", err, b.WatchStats())
+				}
+			})
+		})
+	}
 }
