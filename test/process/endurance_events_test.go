@@ -58,14 +58,19 @@ func drawnEvents() []enduranceEvent {
 	}
 }
 
-// events yields the steps of the upgrade, with a fault while both releases run. It then
-// yields all drawn events in a random order, again and again.
+// events yields the steps of the upgrade, with a fault while both releases run, and turns on the
+// new features. It then yields all drawn events in a random order, again and again.
 func (e *endurance) events() iter.Seq[enduranceEvent] {
 	faults := slices.DeleteFunc(drawnEvents(), func(event enduranceEvent) bool {
 		return !event.kind.isFault()
 	})
 	upgrade := func(members []*member) func(*endurance) {
-		return func(*endurance) { e.primary.restart(members...) }
+		return func(*endurance) {
+			for _, m := range members {
+				m.Flags = append(m.Flags, fmt.Sprint("--max-loaded-replicas=", maxLoadedReplicas))
+			}
+			e.primary.restart(members...)
+		}
 	}
 	next := []enduranceEvent{
 		{name: "set quotas", kind: routineOperation, run: (*endurance).setQuotas},
@@ -74,13 +79,14 @@ func (e *endurance) events() iter.Seq[enduranceEvent] {
 		faults[e.random.IntN(len(faults))],
 		{name: "upgrade the other nodes", kind: routineOperation, run: upgrade(e.primary.members[2:])},
 	}
+	next = append(next, featureEvents()...)
 	for i := range next {
 		next[i].required = true
 	}
 	return func(yield func(enduranceEvent) bool) {
 		for ; ; next = next[1:] {
 			if len(next) == 0 {
-				next = drawnEvents()
+				next = append(drawnEvents(), rotationEvent())
 				e.random.Shuffle(len(next), func(i, j int) { next[i], next[j] = next[j], next[i] })
 			}
 			if !yield(next[0]) {
@@ -185,6 +191,10 @@ func (e *endurance) slowDownLink() {
 func (e *endurance) startEmpty(m *member) {
 	old := nodeName(e.t, m.process)
 	e.must(os.RemoveAll(m.Data))
+	if e.encrypting {
+		m.key = newStoreKey(e.t)
+		useKeys(e.t, m.process, m.key)
+	}
 	e.start(m.process)
 	wait.For(e.t, "a new node to join", func() bool { return nodeName(e.t, m.process) != old })
 }

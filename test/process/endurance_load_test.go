@@ -104,7 +104,11 @@ func (e *endurance) keepWatching(running context.Context, w workload, c *tenantC
 func (e *endurance) startGenerators() {
 	records := fmt.Sprintf(" --key-prefix %s --records %d", recordPrefix, enduringRecords)
 	accounts := fmt.Sprintf(" --key-prefix %s --accounts %d", accountPrefix, enduringAccounts)
-	for _, create := range []string{"load --bulk" + records, "run bank --ops 1 --ranges 6" + accounts} {
+	idle := fmt.Sprintf(" --key-prefix %s --records %d", idlePrefix, 10*idleRanges)
+	for _, create := range []string{
+		"load --bulk" + records, "run bank --ops 1 --ranges 6" + accounts,
+		fmt.Sprint("presplit --ranges ", idleRanges, idle), "load" + idle,
+	} {
 		args := strings.Fields(create + " --endpoints " + e.primary.Endpoints()[0])
 		if r := e.primary.Run("", "flotilla-loadtest", args...); r.Code != 0 {
 			e.t.Fatalf("%s: %s", create, r.Stderr)
@@ -114,6 +118,7 @@ func (e *endurance) startGenerators() {
 		{"transfers", "pay", e.current, "bank --rate 20 --hot 10 --ranges 0" + accounts},
 		// An application that nobody upgrades.
 		{"reads and updates", "ads", e.previous, "ycsb-b --rate 100" + records},
+		{"idle ranges", "ads", e.current, "ycsb-a --rate 4 --distribution uniform" + idle},
 		{"100 watchers", "ads", e.current, "watch --rate 5 --watchers 100 --key-prefix ads/watched"},
 	} {
 		args := fmt.Sprintf("run %s --duration 10000h --report-every %v -o json", g.args, sampleInterval)

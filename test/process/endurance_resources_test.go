@@ -8,9 +8,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"runtime"
-	"strconv"
 	"sync"
 	"syscall"
 	"time"
@@ -141,12 +139,10 @@ func (e *endurance) sampleRuntime(ctx context.Context, web *http.Client, source 
 		return
 	}
 	read := func(name string) float64 {
-		found := regexp.MustCompile(`(?m)^` + name + ` (\S+)`).FindSubmatch(page)
-		if found == nil {
-			e.t.Errorf("the %s has no metric %s", source, name)
-			return 0
+		value, err := metricOn(page, name)
+		if err != nil {
+			e.t.Errorf("the %s: %v", source, err)
 		}
-		value, _ := strconv.ParseFloat(string(found[1]), 64)
 		return value
 	}
 	// The block cache is most of the heap. It has a limit, below which it empties and fills with each

@@ -42,6 +42,7 @@ type enduringSite struct {
 type member struct {
 	*process
 	api, etcd string
+	key       storeKey // zero if its store is plain
 	// inRotation is the result of the last health check, as a load balancer would make it.
 	inRotation atomic.Bool
 	// inMaintenance is set from the moment an operation takes the member out, until the event ends.

@@ -50,11 +50,15 @@ type endurance struct {
 	generators       []*generator
 	workloads        []workload
 	running          runningProcesses
+
+	setRoundTrip func(time.Duration) // of the primary's last machine
+	encrypting   bool                // new nodes get a store key
 }
 
-// The endurance run starts a site on the previous release, upgrades it under load, and then draws a
-// fault or a routine operation every few minutes. It fails if a client finds wrong data, a process
-// dies by itself, a request fails outside a fault, or a resource keeps growing.
+// The endurance run starts a site on the previous release, upgrades it under load, turns on the new
+// features, and then draws a fault or a routine operation every few minutes. It fails if a client
+// finds wrong data, a process dies by itself, a request fails outside a fault, or a resource keeps
+// growing.
 //
 // The seed determines the events, but not the timing of the processes.
 func TestEnduranceFromThePreviousRelease(t *testing.T) {
@@ -87,6 +91,7 @@ func TestEnduranceFromThePreviousRelease(t *testing.T) {
 		}
 		e.perform(event)
 	}
+	e.verifyDormancy()
 	stopSampling()
 	stopLoad()
 	e.verifyData()
@@ -101,6 +106,7 @@ func newEndurance(t *testing.T) *endurance {
 		previous: releasedPrograms(t, previousRelease), workloads: newWorkloads(),
 		running: runningProcesses{pids: map[*process]int{}},
 	}
+	e.setRoundTrip = e.network.delayLink(enduringNodes)
 	var err error
 	e.current, err = testcluster.BuildCurrent()
 	e.must(err)

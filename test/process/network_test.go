@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"runtime"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 )
@@ -22,6 +23,8 @@ type network struct {
 	tag    string // prefix of this test's namespace names
 	prefix string // first three octets of the addresses
 	nodes  int
+
+	forwarders sync.WaitGroup // see delayLink
 }
 
 // newNetwork creates the namespaces, or skips the test if that is not possible.
@@ -58,6 +61,7 @@ func newNetwork(t *testing.T, nodes int) *network {
 
 // remove deletes the links first, because a namespace lingers until its last socket times out.
 func (n *network) remove() {
+	n.forwarders.Wait()
 	for i := 1; i <= n.nodes; i++ {
 		_ = exec.Command("ip", "-n", n.hub(), "link", "del", link(i)).Run()
 		_ = exec.Command("ip", "netns", "del", n.of(i)).Run()
@@ -89,32 +93,39 @@ func (n *network) address(i int, port, sep string) string {
 	return fmt.Sprintf("%s.%d%s%s", n.prefix, i, sep, port)
 }
 
-// dial returns a dialer that connects from a namespace. A socket belongs to the namespace of the
-// thread that created it.
+// dial returns a dialer that connects from a namespace.
 func dial(space string) func(ctx context.Context, address string) (net.Conn, error) {
 	return func(ctx context.Context, address string) (net.Conn, error) {
-		runtime.LockOSThread()
-		home, err := os.Open("/proc/thread-self/ns/net")
-		if err != nil {
-			return nil, err
-		}
-		defer home.Close()
-		there, err := os.Open("/run/netns/" + space)
-		if err != nil {
-			runtime.UnlockOSThread()
-			return nil, err
-		}
-		defer there.Close()
-		if err := enterNamespace(there); err != nil {
-			runtime.UnlockOSThread()
-			return nil, fmt.Errorf("enter %s: %w", space, err)
-		}
-		conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
-		if back := enterNamespace(home); back != nil {
-			// The thread stays locked, so it exits with its goroutine.
-			return conn, fmt.Errorf("leave %s: %w", space, back)
-		}
-		runtime.UnlockOSThread()
-		return conn, err
+		return inNamespace(space, func() (net.Conn, error) {
+			return (&net.Dialer{}).DialContext(ctx, "tcp", address)
+		})
 	}
+}
+
+// inNamespace calls open in a network namespace. A socket or device belongs to the namespace of the
+// thread that created it.
+func inNamespace[T any](space string, open func() (T, error)) (opened T, _ error) {
+	runtime.LockOSThread()
+	home, err := os.Open("/proc/thread-self/ns/net")
+	if err != nil {
+		return opened, err
+	}
+	defer home.Close()
+	there, err := os.Open("/run/netns/" + space)
+	if err != nil {
+		runtime.UnlockOSThread()
+		return opened, err
+	}
+	defer there.Close()
+	if err := enterNamespace(there); err != nil {
+		runtime.UnlockOSThread()
+		return opened, fmt.Errorf("enter %s: %w", space, err)
+	}
+	opened, err = open()
+	if back := enterNamespace(home); back != nil {
+		// The thread stays locked, so it exits with its goroutine.
+		return opened, fmt.Errorf("leave %s: %w", space, back)
+	}
+	runtime.UnlockOSThread()
+	return opened, err
 }

@@ -1,0 +1,93 @@
+package process
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"regexp"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/test/wait"
+)
+
+// The events that need the current release on every node.
+
+const (
+	distantRoundTrip = 150 * time.Millisecond
+
+	// Each node has about twice as many replicas of idle ranges as it may load.
+	idlePrefix, idleRanges, maxLoadedReplicas = "ads/idle", 300, 100
+)
+
+// featureEvents turn the features on, in order.
+func featureEvents() []enduranceEvent {
+	return []enduranceEvent{
+		{name: "finalize the upgrade", kind: routineOperation, run: (*endurance).finalize},
+		{name: "move a node 150 ms away", kind: routineOperation, run: (*endurance).moveNodeAway},
+		{name: "replace a node with an encrypted one", kind: routineOperation, run: (*endurance).encryptNode},
+		rotationEvent(),
+	}
+}
+
+func rotationEvent() enduranceEvent {
+	return enduranceEvent{name: "rotate a store key", kind: routineOperation, run: (*endurance).rotateKey}
+}
+
+func (e *endurance) finalize() { e.primary.wantCode(0, "upgrade", "finalize") }
+
+func (e *endurance) moveNodeAway() { e.setRoundTrip(distantRoundTrip) }
+
+// encryptNode also gives a key to every node that is replaced later.
+func (e *endurance) encryptNode() {
+	e.encrypting = true
+	e.replaceRunningNode()
+}
+
+// rotateKey leaves only the new key for the node's next start, which fails if a file was missed.
+func (e *endurance) rotateKey() {
+	encrypted := slices.DeleteFunc(slices.Clone(e.primary.members), func(m *member) bool {
+		return m.key == storeKey{}
+	})
+	m := encrypted[e.random.IntN(len(encrypted))]
+	old := m.key
+	m.key = newStoreKey(e.t)
+	useKeys(e.t, m.process, m.key, old)
+	e.primary.restart(m)
+	useKeys(e.t, m.process, m.key)
+	e.primary.awaitOutput("status", m.key.id)
+}
+
+// verifyDormancy fails the test unless the first node is still loading and unloading replicas.
+func (e *endurance) verifyDormancy() {
+	m := e.primary.members[0]
+	web := e.httpClient(enduringAdmin, e.network.of(m.ID))
+	for _, name := range []string{"flotilla_replica_loads_total", "flotilla_replica_unloads_total"} {
+		before := e.metric(web, m, name)
+		wait.For(e.t, name+" to rise", func() bool {
+			time.Sleep(time.Second)
+			return e.metric(web, m, name) > before
+		})
+		e.timeline.logf("%s of the first node: %.0f", name, before)
+	}
+}
+
+func (e *endurance) metric(web *http.Client, m *member, name string) float64 {
+	ctx, cancel := context.WithTimeout(e.t.Context(), wait.Timeout)
+	defer cancel()
+	page, err := fetch(ctx, web, "https://"+m.HTTP+"/metrics")
+	e.must(err)
+	value, err := metricOn(page, name)
+	e.must(err)
+	return value
+}
+
+// metricOn returns a metric without labels from a page of /metrics.
+func metricOn(page []byte, name string) (float64, error) {
+	found := regexp.MustCompile(`(?m)^` + name + ` (\S+)`).FindSubmatch(page)
+	if found == nil {
+		return 0, fmt.Errorf("there is no metric %s", name)
+	}
+	return strconv.ParseFloat(string(found[1]), 64)
+}
