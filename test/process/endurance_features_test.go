@@ -59,28 +59,31 @@ func (e *endurance) rotateKey() {
 	e.primary.awaitOutput("status", m.key.id)
 }
 
-// verifyDormancy fails the test unless the first node is still loading and unloading replicas.
+// verifyDormancy fails the test unless replicas are still being loaded and unloaded. It sums over the
+// nodes, because one with a large range may have few others.
 func (e *endurance) verifyDormancy() {
-	m := e.primary.members[0]
-	web := e.httpClient(enduringAdmin, e.network.of(m.ID))
+	web := e.httpClient(enduringAdmin, e.network.hub())
 	for _, name := range []string{"flotilla_replica_loads_total", "flotilla_replica_unloads_total"} {
-		before := e.metric(web, m, name)
+		before := e.total(web, name)
 		wait.For(e.t, name+" to rise", func() bool {
 			time.Sleep(time.Second)
-			return e.metric(web, m, name) > before
+			return e.total(web, name) > before
 		})
-		e.timeline.logf("%s of the first node: %.0f", name, before)
+		e.timeline.logf("%s: %.0f", name, before)
 	}
 }
 
-func (e *endurance) metric(web *http.Client, m *member, name string) float64 {
+func (e *endurance) total(web *http.Client, metric string) (sum float64) {
 	ctx, cancel := context.WithTimeout(e.t.Context(), wait.Timeout)
 	defer cancel()
-	page, err := fetch(ctx, web, "https://"+m.HTTP+"/metrics")
-	e.must(err)
-	value, err := metricOn(page, name)
-	e.must(err)
-	return value
+	for _, m := range e.primary.members {
+		page, err := fetch(ctx, web, "https://"+m.HTTP+"/metrics")
+		e.must(err)
+		value, err := metricOn(page, metric)
+		e.must(err)
+		sum += value
+	}
+	return sum
 }
 
 // metricOn returns a metric without labels from a page of /metrics.
