@@ -16,6 +16,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/secretcmd"
+	"github.com/flotilla-kv/flotilla/server/repair"
 	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/store/encfs"
 )
@@ -54,10 +55,21 @@ func Load(ctx context.Context, fs *pflag.FlagSet, dataDir string) (keys encfs.Ke
 		return keys, preventCoreDumps()
 	}
 	err = errors.New(Redact(err.Error()))
-	if id := (store.Directory{FS: vfs.Default, Path: dataDir}).NeededKey(); id != "" {
+	if id := neededKey(dataDir); id != "" {
 		return nil, fmt.Errorf("%w; %q needs store key %s", err, dataDir, id)
 	}
 	return nil, fmt.Errorf("%w; for a new store, create a key with flotilla-node generate-key", err)
+}
+
+// neededKey returns the ID of the key that a directory needs, or "". An unfinished repair has moved
+// the store's files aside, but records its key.
+func neededKey(dataDir string) string {
+	dir := store.Directory{FS: vfs.Default, Path: dataDir}
+	if id := dir.NeededKey(); id != "" {
+		return id
+	}
+	record, _ := repair.Load(dir) // the start reports a bad record
+	return record.StoreKeyID
 }
 
 // setting counts an empty value as set. It often comes from a shell variable that is unset, and

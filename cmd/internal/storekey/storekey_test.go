@@ -2,6 +2,7 @@ package storekey
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -11,6 +12,8 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/flotilla-kv/flotilla/server/repair"
+	"github.com/flotilla-kv/flotilla/store"
 	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
@@ -73,6 +76,22 @@ func TestWhereKeysComeFrom(t *testing.T) {
 			strings.Contains(fmt.Sprint(err), secret[:20]) {
 			t.Errorf("%s: got %v, %v", c[0], keys, err)
 		}
+	}
+}
+
+func TestAFailedCommandNamesTheKeyOfAnUnfinishedRepair(t *testing.T) {
+	dir := t.TempDir()
+	record, _ := json.Marshal(repair.Record{
+		Stage: "moved", Members: repair.Members{Cluster: 1}, StoreKeyID: "0123456789abcdef",
+	})
+	if err := os.WriteFile(filepath.Join(dir, store.RepairFile), record, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	fs := pflag.NewFlagSet("", pflag.PanicOnError)
+	Register(fs)
+	_ = fs.Parse([]string{"--store-key-command=false"})
+	if _, err := Load(t.Context(), fs, dir); !strings.HasSuffix(fmt.Sprint(err), "store key 0123456789abcdef") {
+		t.Errorf("got %v", err)
 	}
 }
 
