@@ -26,6 +26,11 @@ const (
 	watcherBytes = 7 << 10
 )
 
+// sheddingError has a code that clients retry. After any other refusal they give up their watches.
+func sheddingError() error {
+	return status.Error(codes.Unavailable, "etcdserver: this node is out of memory, and accepts no watches at present: try again, or use another node")
+}
+
 // firstError is the capacity of monitoredStream.ended. Later errors are dropped.
 const firstError = 1
 
@@ -47,10 +52,9 @@ func (m *monitoredStream) interrupt(err error) {
 
 // openStream admits a watch or keep-alive stream, and starts monitoring it.
 func (s *Server) openStream(ctx context.Context, head []byte) (*monitoredStream, error) {
-	// A client would give up the watches that it fails to resume, so it must wait or go elsewhere.
 	method, _ := grpc.Method(ctx)
 	if method == pb.Watch_Watch_FullMethodName && s.cfg.Memory.Shedding() {
-		return nil, status.Error(codes.Unavailable, "etcdserver: this node is out of memory, and accepts no watches at present: try again, or use another node")
+		return nil, sheddingError()
 	}
 	n := streamBytes
 	if m := memoryOf(ctx); m != nil && m.http != nil {

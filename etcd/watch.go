@@ -245,6 +245,8 @@ func (ws *watchSession) create(
 	}
 	refused := ""
 	switch {
+	case full != nil && ws.s.cfg.Memory.Shedding():
+		return sheddingError()
 	case full != nil && len(ws.all) == 0: // free the stream too
 		return full
 	case full != nil:

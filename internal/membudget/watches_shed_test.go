@@ -88,7 +88,6 @@ func TestSheddingPausesLargeCallsAndKeepsWatchesOutForAWhile(t *testing.T) {
 		n.expectShed(t, true)
 		n.most.watch.Release()
 		n.fewer.watch.Release()
-		n.live = 200 * mib
 
 		claim := n.ConnAt(nil).Claim(Call)
 		defer claim.Release()
@@ -102,7 +101,9 @@ func TestSheddingPausesLargeCallsAndKeepsWatchesOutForAWhile(t *testing.T) {
 		if _, err := n.ConnAt(nil).AdmitWatch(reopen); !errors.Is(err, ErrTooManyWatches) {
 			t.Errorf("a client reopened its watches at once: %v", err)
 		}
-		time.Sleep(shedFor)
+		time.Sleep(shedFor / 2)
+		n.ShedWatchesIfNeeded() // memory is still short, but not for the watches
+		time.Sleep(shedFor / 2)
 		if _, err := n.ConnAt(nil).AdmitWatch(reopen); err != nil || n.WatchStats().Shed != 2 {
 			t.Errorf("afterwards: %v, %+v", err, n.WatchStats())
 		}
