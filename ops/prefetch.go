@@ -17,3 +17,9 @@ func Prefetch(ctx context.Context, key []byte) context.Context {
 func PrefetchWithSessions(ctx context.Context, key []byte) context.Context {
 	return clienthook.WithPrefetch(ctx, kv.UserKey(nil, key), []byte{kv.SessionPrefix})
 }
+
+// PrefetchKeyspaces is like Prefetch, for a client that calls all etcd keyspaces at once. A lookup
+// returns only the ranges from its key on, so calls that start out of order need several rounds.
+func PrefetchKeyspaces(ctx context.Context) context.Context {
+	return clienthook.WithPrefetch(ctx, []byte{kv.KeyspacePrefix})
+}

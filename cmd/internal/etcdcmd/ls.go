@@ -26,7 +26,8 @@ func lsCommand(a *cli.App) *cobra.Command {
 		Short: "List keyspaces with their range, revision and size, including history",
 		Args:  cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
+			ctx := ops.PrefetchKeyspaces(cmd.Context())
+			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 				all, err := keyspaces.Summarize(ctx, c)
 				if err != nil {
 					return err

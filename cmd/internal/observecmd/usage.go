@@ -28,6 +28,7 @@ who are not cluster administrators see the prefixes that they can read.`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := ops.AsObserver(cmd.Context())
+			ctx = ops.PrefetchKeyspaces(ctx)
 			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
 				all, err := ops.Retry(ctx, ops.Conn{Client: c},
 					func(ctx context.Context) (*observe.Usage, error) {
