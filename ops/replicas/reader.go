@@ -111,11 +111,16 @@ func (c *Reader) AddAttachments(ctx context.Context, to *sessions.Index) error {
 	if !d.Holds(first) && !bytes.HasPrefix(d.GetStart(), first) {
 		return nil
 	}
+	// A replica that has been halted since an earlier read also shows its unapplied entries, which
+	// may resolve the locks of that read.
+	replica := sessions.Replica{Range: d.GetRangeId(), Node: c.Replica.GetNodeId()}
+	to.ForgetUnresolved(replica, d.Holds)
 	// Locks come first, so that one that is resolved meanwhile is found as a row.
 	err := c.Intents(ctx, func(i *adminpb.CopyIntent) error {
-		return to.AddUnresolved(rows.Row{
+		to.AddUnresolved(rows.Row{
 			Key: i.GetKey(), Timestamp: hlc.Timestamp(i.GetTimestamp()), Deleted: i.GetDeleted(),
-		})
+		}, replica)
+		return nil
 	})
 	if err == nil {
 		_, err = c.at(ctx, first)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"io"
+	"slices"
 	"sync"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -20,12 +21,23 @@ type Index struct {
 	config     rows.SorterConfig
 	start, end []byte
 	// byKey has a row for each attachment, with the attached key and the attachment's version. Its
-	// value is the session's ID, or empty if the attachment is deleted or unresolved.
+	// value is the session's ID.
 	byKey  *rows.Sorter
 	sorted bool // a cursor has read byKey
+	// unresolved has the attachments that are still locks, by attached key. They stay in memory,
+	// because only running transactions have any.
+	unresolved map[string][]lock
 
 	lookups sync.Mutex // held during each lookup, because cursors share byKey
 	cursor  Cursor     // for Find
+}
+
+// Replica names the replica in which a lock was found. The zero value is one that has been removed.
+type Replica struct{ Range, Node uint64 }
+
+type lock struct {
+	row rows.Row
+	in  Replica
 }
 
 // Cursor is a position in an index. Different cursors may be used concurrently, while no rows are
@@ -42,22 +54,43 @@ type Cursor struct {
 // os.TempDir.
 func NewIndex(tempDir string, start, end []byte) *Index {
 	config := rows.SorterConfig{Dir: tempDir, MemoryBytes: sortMemory}
-	return &Index{config: config, start: start, end: end, byKey: rows.NewSorter(config)}
+	return &Index{
+		config: config, start: start, end: end,
+		byKey: rows.NewSorter(config), unresolved: map[string][]lock{},
+	}
 }
 
 // Close releases the memory and the temporary file.
 func (x *Index) Close() error { return x.byKey.Close() }
 
+// cut is like CutAttachment, but accepts only the keys within the index's bounds.
+func (x *Index) cut(row []byte) (session uint64, key []byte, ok bool) {
+	session, key, ok = CutAttachment(row)
+	return session, key, ok && bytes.Compare(key, x.start) >= 0 && bytes.Compare(key, x.end) < 0
+}
+
+// AddUnresolved is like Add for a row that is still a transaction's lock. It keeps row.Key.
+func (x *Index) AddUnresolved(row rows.Row, in Replica) {
+	if _, key, ok := x.cut(row.Key); ok {
+		x.unresolved[string(key)] = append(x.unresolved[string(key)], lock{row, in})
+	}
+}
+
+// ForgetUnresolved removes a replica's locks on the rows that it still holds, before it is read
+// again. The locks of other replicas remain, because they may belong to another history.
+func (x *Index) ForgetUnresolved(in Replica, holds func(row []byte) bool) {
+	for key, locks := range x.unresolved {
+		x.unresolved[key] = slices.DeleteFunc(locks, func(l lock) bool {
+			return l.in == in && holds(l.row.Key)
+		})
+	}
+}
+
 // Add records a row if it is an attachment, or the deletion of one. Rows may come in any order, and
 // from several histories.
-func (x *Index) Add(row rows.Row) error { return x.add(row, true) }
-
-// AddUnresolved is like Add for a row that is still a transaction's lock.
-func (x *Index) AddUnresolved(row rows.Row) error { return x.add(row, false) }
-
-func (x *Index) add(row rows.Row, resolved bool) error {
-	session, key, ok := CutAttachment(row.Key)
-	if !ok || bytes.Compare(key, x.start) < 0 || bytes.Compare(key, x.end) >= 0 {
+func (x *Index) Add(row rows.Row) error {
+	session, key, ok := x.cut(row.Key)
+	if !ok {
 		return nil
 	}
 	if x.sorted { // a sorter takes no rows once it has sorted
@@ -70,11 +103,10 @@ func (x *Index) add(row rows.Row, resolved bool) error {
 			return err
 		}
 	}
-	entry := rows.Row{Key: key, Timestamp: row.Timestamp, Deleted: row.Deleted}
-	if resolved {
-		entry.Value = binary.BigEndian.AppendUint64(nil, session)
-	}
-	return x.byKey.Add(entry)
+	return x.byKey.Add(rows.Row{
+		Key: key, Timestamp: row.Timestamp, Deleted: row.Deleted,
+		Value: binary.BigEndian.AppendUint64(nil, session),
+	})
 }
 
 // Match is what an index knows about one version of a key.
@@ -116,13 +148,15 @@ func (x *Index) FindWith(
 		case !bytes.Equal(a.Key, key):
 		case a.Deleted:
 			m.Possible = m.Possible || version < a.Timestamp
-		case len(a.Value) == 0:
-			m.Possible = m.Possible || version >= a.Timestamp
 		default:
 			if m.Latest = max(m.Latest, a.Timestamp); a.Timestamp == version {
 				m.Attached, m.Session = true, binary.BigEndian.Uint64(a.Value)
 			}
 		}
+	}
+	for _, l := range x.unresolved[string(key)] {
+		// As above, a deletion matters to older versions, and an attachment to the others.
+		m.Possible = m.Possible || l.row.Deleted == (version < l.row.Timestamp)
 	}
 	if c.err == io.EOF {
 		return m, nil

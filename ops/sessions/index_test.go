@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"bytes"
 	"fmt"
 	"path/filepath"
 	"strings"
@@ -33,9 +34,15 @@ func TestOnlyTheVersionOfAnAttachmentIsAttached(t *testing.T) {
 	ended := attachment(3, "ended", 10)
 	ended.Deleted = true
 	check(t, x.Add(attachment(1, "lock", 20)), x.Add(attachment(2, "lock", 10)), x.Add(ended),
-		x.AddUnresolved(attachment(4, "pending", 10)),
 		x.Add(attachment(1, "a", 10)), x.Add(attachment(1, "y", 10)),
 		x.Add(rows.Row{Key: kv.SessionKey(1), Timestamp: 10}), x.Add(rows.Row{Key: user("plain"), Timestamp: 10}))
+	ending, replica := attachment(4, "ending", 10), Replica{Range: 1, Node: 2}
+	ending.Deleted = true
+	x.AddUnresolved(ending, Replica{})
+	// After a split, the replica holds only the second of these rows.
+	x.AddUnresolved(attachment(4, "pending", 10), replica)
+	x.AddUnresolved(attachment(4, "aborted", 10), replica)
+	x.ForgetUnresolved(replica, func(row []byte) bool { return !bytes.HasSuffix(row, []byte("pending")) })
 	// The keys are in no order, and some repeat.
 	for _, c := range []struct {
 		key     string
@@ -44,6 +51,9 @@ func TestOnlyTheVersionOfAnAttachmentIsAttached(t *testing.T) {
 	}{
 		{"pending", 9, Match{}},
 		{"pending", 10, Match{Possible: true}},
+		{"aborted", 10, Match{}},
+		{"ending", 9, Match{Possible: true}},
+		{"ending", 10, Match{}},
 		{"lock", 20, Match{Attached: true, Session: 1, Latest: 20}},
 		{"lock", 10, Match{Attached: true, Session: 2, Latest: 20}},
 		{"lock", 21, Match{Latest: 20}},

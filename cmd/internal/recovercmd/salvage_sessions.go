@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops"
+	"github.com/flotilla-kv/flotilla/ops/sessions"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -94,15 +95,14 @@ func (s *rangeRecovery) addRecords(path string) error {
 		if err := lines.Decode(&r); err != nil {
 			return err
 		}
-		add := s.attached.Add
-		if r.Transaction != "" {
-			add = s.attached.AddUnresolved
-		}
 		key, err := hex.DecodeString(r.RowHex)
-		if err == nil {
-			err = add(rows.Row{Key: key, Timestamp: hlc.Timestamp(r.Version), Deleted: r.Deleted})
-		}
 		if err != nil {
+			return err
+		}
+		row := rows.Row{Key: key, Timestamp: hlc.Timestamp(r.Version), Deleted: r.Deleted}
+		if r.Transaction != "" {
+			s.attached.AddUnresolved(row, sessions.Replica{})
+		} else if err := s.attached.Add(row); err != nil {
 			return err
 		}
 	}

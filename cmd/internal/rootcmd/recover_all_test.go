@@ -233,3 +233,55 @@ func TestRecoverAllNamesEachRangeThatFailed(t *testing.T) {
 		}
 	}
 }
+
+// A replica shows its unapplied entries only once it is halted, and one of them may resolve a lock.
+func TestRecoverForgetsOnlyTheLocksThatTheirReplicaHasResolved(t *testing.T) {
+	t.Parallel()
+	row := kv.AttachedKey(5, kv.UserKey(nil, []byte("002")))
+	for name, c := range map[string]struct {
+		resolvedAt uint64 // the key has version 9
+		otherLock  bool   // n3 has the lock too, and keeps it
+		want       string
+	}{
+		"overwritten since":  {resolvedAt: 8, want: "r2-n2.jsonl"},
+		"still attached":     {resolvedAt: 9, want: "r2-n2.ephemeral"},
+		"aborted":            {want: "r2-n2.jsonl"},
+		"in another history": {resolvedAt: 8, otherLock: true, want: "r2-n2.maybe-ephemeral"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l := newLeaderless(t, 2)
+			var halted atomic.Bool
+			l.settle = func(uint64) error {
+				if !halted.Swap(true) {
+					return status.Error(codes.Aborted, "another replica has diverged")
+				}
+				return nil
+			}
+			list, read := l.f.replicas.list, l.f.replicas.read
+			l.f.replicas.list = func(r *adminpb.CopiesRequest) []*adminpb.RangeCopy {
+				if len(r.GetEnd()) > 0 && c.otherLock {
+					return append(list(r), sessionReplica(3, 1, "\x10", "\x20"))
+				}
+				return list(r)
+			}
+			l.f.replicas.read = func(r *adminpb.ReadCopyRequest) *adminpb.ReadCopyReply {
+				page, locked := &adminpb.ReadCopyReply{}, r.GetNodeId() == 3 || !halted.Load()
+				switch {
+				case r.GetRangeId() != 1 || r.GetNodeId() == 1:
+					return read(r)
+				case locked && r.GetIntents():
+					page.Intents = []*adminpb.CopyIntent{{Key: row, Timestamp: 7}}
+				case !locked && !r.GetIntents() && c.resolvedAt != 0:
+					page.Rows = []*adminpb.CopyRow{{Key: row, Version: c.resolvedAt}}
+				}
+				return page
+			}
+			dir := t.TempDir()
+			l.recoverAll(t, dir, cli.ExitOK)
+			if got, _ := filepath.Glob(filepath.Join(dir, "r2-*")); len(got) != 1 || filepath.Base(got[0]) != c.want {
+				t.Errorf("the key is in %v, want %s", got, c.want)
+			}
+		})
+	}
+}
