@@ -37,7 +37,7 @@ func (e *endurance) report() {
 	if e.t.Failed() {
 		verdict = fmt.Sprintf("FAIL, with %d violations besides any in the test's log", len(violations))
 	} else if length < levelLength {
-		verdict += fmt.Sprintf(", but a run shorter than %v cannot show that resources level off", levelLength)
+		verdict += ", but a run of less than an hour cannot show that resources level off"
 	}
 	text := fmt.Sprintf("# Endurance run of %v, seed %d\n\n%s\n\n%s\n%s\n%s", length.Round(time.Minute), *enduranceSeed,
 		verdict, l.workloadTable(), l.resourceTable(length), l.eventTable())

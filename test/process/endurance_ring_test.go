@@ -151,13 +151,20 @@ func (r *ring) caughtUp() bool {
 	return !s.acked || s.events > 0
 }
 
+// verify reads many keys at a time, because their leader may be distant.
 func (r *ring) verify(ctx context.Context, p protocol) error {
-	for index := range r.slots {
-		if _, err := r.check(ctx, p, index); err != nil {
-			return err
-		}
+	const readers = 32
+	var errs [readers]error
+	var running sync.WaitGroup
+	for i := range readers {
+		running.Go(func() {
+			for index := i; index < len(r.slots) && errs[i] == nil; index += readers {
+				_, errs[i] = r.check(ctx, p, index)
+			}
+		})
 	}
-	return nil
+	running.Wait()
+	return errors.Join(errs[:]...)
 }
 
 // faultyStore is a protocol in memory. It delivers the events of each put when they are asked for.

@@ -27,8 +27,9 @@ const (
 	filesMetric     = "open files"
 	goroutineMetric = "goroutines"
 
-	// levelLength is the shortest run whose second half follows the upgrade and two GC windows.
-	levelLength = 90 * time.Minute
+	// levelLength is the shortest run whose second half follows the upgrade and two GC windows. The
+	// last sample may precede the end of the hour.
+	levelLength = time.Hour - sampleInterval
 )
 
 // timeline records what happens during an endurance run. Times count from its start. It is safe for
