@@ -250,6 +250,8 @@ func correctedTwice(t *testing.T, transfer bool) bool {
 	recount(l)
 	slow := l.jobs
 	l.jobs, l.holdJobs = nil, false
+	// A replica runs one recount at a time, but a consistency check may overlap it.
+	l.table.replica(2).maint.recounting = false
 	if transfer {
 		w.transfer(2, l.id%3+1)
 	}
