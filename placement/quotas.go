@@ -9,7 +9,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
-	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/placement/rules"
@@ -39,7 +38,7 @@ func (d *Driver) SetQuotas(r *adminpb.SetQuotasRequest, done func(error)) {
 	case len(next) == 0 && d.version < version.Quotas: // this must not end a rollback
 		done(nil)
 	case len(old) > 0 && d.version < version.Quotas:
-		done(fmt.Errorf("%w: nodes of an older release would not enforce a quota: upgrade or decommission %s", ErrRefused, humanize.Nodes(old, ", ")))
+		done(d.refuseFor(old, "nodes of an older release would not enforce a quota"))
 	case r.GetDryRun():
 		done(nil)
 	case d.version < version.Quotas:

@@ -5,6 +5,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -93,7 +94,7 @@ func (d *Driver) Finalize() (*adminpb.FinalizeReply, error) {
 		return nil, fmt.Errorf("%w: this node is not the placement driver", meta.ErrRetry)
 	}
 	if old := d.nodesBelow(d.cfg.Newest); len(old) > 0 {
-		return nil, fmt.Errorf("%w: the upgrade is not complete: upgrade or decommission %s", ErrRefused, humanize.Nodes(old, ", "))
+		return nil, d.refuseFor(old, "the upgrade is not complete")
 	}
 	if d.needVersion(d.cfg.Newest); d.version < d.cfg.Newest {
 		return nil, fmt.Errorf("%w: the cluster version is being raised", meta.ErrRetry)
@@ -112,6 +113,18 @@ func (d *Driver) nodesBelow(v version.Cluster) (old []uint64) {
 		}
 	}
 	return old
+}
+
+// refuseFor returns the error for a request that needs newer binaries on some nodes. A node that
+// has just been upgraded counts as live before its descriptor is stored, so the request must wait.
+func (d *Driver) refuseFor(old []uint64, why string) error {
+	names := humanize.Nodes(old, ", ")
+	for _, id := range old {
+		if !d.cluster.nodes[ids.NodeID(id)].editing {
+			return fmt.Errorf("%w: %s: upgrade or decommission %s", ErrRefused, why, names)
+		}
+	}
+	return fmt.Errorf("%w: the restart of %s is being recorded", meta.ErrRetry, names)
 }
 
 // needVersion starts to raise the cluster version to next, if every member supports it. Older

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -164,6 +165,32 @@ func TestARefusedRequestRaisesNoLowerVersion(t *testing.T) {
 	if d.Step(0); d.version != 1 || !errors.Is(err, ErrRefused) || !strings.HasSuffix(err.Error(), "n2") {
 		t.Errorf("version %d; finalizing returned %v", d.version, err)
 	}
+}
+
+// A node already counts as live and upgraded while its new descriptor is being written.
+func TestRequestsForAVersionWaitForAnUpgradedNodesDescriptor(t *testing.T) {
+	t.Parallel()
+	kv := newMemKV()
+	d := NewDriver(Config{Self: 1, ClusterID: 7, KV: kv, Newest: version.Quotas})
+	d.SetActive(true, 0)
+	d.Report(0, &metapb.NodeReport{Node: knowing(version.Quotas-1, firstNode(1)), Full: true})
+	want := func(want error) {
+		t.Helper()
+		_, err := d.Finalize()
+		var quotaErr error
+		quota := &adminpb.SetQuotasRequest{Set: []*metapb.Quota{{Prefix: []byte("a/")}}}
+		d.SetQuotas(quota, func(err error) { quotaErr = err })
+		if !errors.Is(err, want) || !errors.Is(quotaErr, want) {
+			t.Errorf("got %v and %v, want %v", err, quotaErr, want)
+		}
+	}
+	want(ErrRefused)
+	kv.delayed = true
+	d.Report(0, &metapb.NodeReport{Node: knowing(version.Quotas, firstNode(2)), Full: true})
+	want(meta.ErrRetry)
+	kv.delayed = false
+	kv.deliver(nil)
+	want(nil)
 }
 
 func TestBackgroundWorkEndsNoRollback(t *testing.T) {
