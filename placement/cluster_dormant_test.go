@@ -168,6 +168,39 @@ func TestDrainsAndLeaderBalancingWakeNothing(t *testing.T) {
 	}
 }
 
+// Only n3 is outside the band, so the balancer searches its replicas instead of a node's leaders.
+func TestANodeWithTooFewLeadersGetsOnlyLoadedRanges(t *testing.T) {
+	t.Parallel()
+	w := asleep(t, 7, 24, 3)
+	pause := func(on bool) { w.node(1).d.Pause(on, "a test", func(*metapb.PlacementSettings, error) {}) }
+	pause(true)
+	w.sleepAfter = time.Hour
+	for id, leader := range map[ids.RangeID]ids.NodeID{23: 1, 24: 2, 25: 2} {
+		w.ranges[id].usedAt = w.now
+		w.load(w.node(leader), uint64(id))
+	}
+	w.run(5 * time.Second)
+	pause(false)
+	w.staysAsleep(time.Minute)
+	if _, leaders := w.holds(3); leaders != 1 {
+		t.Fatalf("n3 leads %d ranges, want 1", leaders)
+	}
+}
+
+func TestALeaderBalancingTransferEndsIfItsRangeFallsAsleep(t *testing.T) {
+	t.Parallel()
+	w := asleep(t, 7, 6, 3)
+	d := w.node(1).d
+	r := d.cluster.dir.byID[2]
+	op := newTransfer(r, kindLeaders, r.leader%3+1, "a test")
+	if command := op.commandFor(d.cluster, r.leader); command != nil {
+		t.Errorf("the driver sends %v", command)
+	}
+	if result, _ := op.advance(d.cluster); result != cancelled {
+		t.Errorf("the operator is %v", result)
+	}
+}
+
 func TestPlacementMovesDormantRanges(t *testing.T) {
 	t.Parallel()
 	empty := func(w *world, n ids.NodeID) func() bool {

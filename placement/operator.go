@@ -133,6 +133,9 @@ func (op *operator) advance(c *cluster) (outcome, string) {
 		if s.finished(r) {
 			continue
 		}
+		if op.balancesDormant(r) {
+			return cancelled, "the range is dormant"
+		}
 		if op.from != 0 && op.from != r.leader {
 			return failed, fmt.Sprintf("%v is no longer the leader", op.from)
 		}
@@ -160,6 +163,11 @@ func (op *operator) advance(c *cluster) (outcome, string) {
 	return succeeded, ""
 }
 
+// balancesDormant reports whether the operator would wake its range only to balance leaders.
+func (op *operator) balancesDormant(r *rangeState) bool {
+	return op.kind == kindLeaders && r.dormant
+}
+
 // commandFor returns the command to send to node n now, or nil.
 func (op *operator) commandFor(c *cluster, n ids.NodeID) *metapb.Order {
 	if op.at >= len(op.steps) {
@@ -167,7 +175,7 @@ func (op *operator) commandFor(c *cluster, n ids.NodeID) *metapb.Order {
 	}
 	s := op.steps[op.at]
 	r := op.rangeOf(c, s)
-	if r == nil || r.leader != n {
+	if r == nil || r.leader != n || op.balancesDormant(r) {
 		return nil
 	}
 	now := sentFor{at: op.at, generation: r.generation(), leader: n, term: r.term}

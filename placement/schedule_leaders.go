@@ -127,7 +127,7 @@ func (s *leaderBalancer) pick(sources, targets []*node) (best transferChoice) {
 		fits := 0
 		s.examine(&to.holds, maxScan, func(r *rangeState) (enough bool) {
 			from := s.c.nodes[r.leader]
-			if from == nil || !s.canMoveLeader(r) || !s.fits(r, from, to) {
+			if from == nil || r.dormant || !s.canMoveLeader(r) || !s.fits(r, from, to) {
 				return false
 			}
 			if from.leaders() == highest {

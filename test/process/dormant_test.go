@@ -135,7 +135,10 @@ func (s *sleepy) watchAll() (next func() client.Event) {
 
 func TestReadsWatchesAndBackupsLoadNoDormantRange(t *testing.T) {
 	long(t)
-	s := fillRanges(t, startCluster(t, 3, sleepyFlags(fewLoaded)...), 20)
+	c := startCluster(t, 3, sleepyFlags(fewLoaded)...)
+	// A leadership transfer counts as a use, and would decide which range stays loaded.
+	c.eventually("placement", "pause")
+	s := fillRanges(t, c, 20)
 	s.awaitSleep(s.Nodes...)
 	s.AwaitHealthy(wait.Timeout)
 	before := s.loads(s.Nodes...)
@@ -154,6 +157,7 @@ func TestReadsWatchesAndBackupsLoadNoDormantRange(t *testing.T) {
 	if loaded := s.loads(s.Nodes...) - before; loaded != 0 {
 		t.Errorf("reading has loaded %d replicas", loaded)
 	}
+	c.eventually("placement", "resume")
 
 	// The watches neither miss a range that wakes, nor keep it loaded.
 	var moments []moment
@@ -326,7 +330,7 @@ func TestNothingSleepsUntilAnUpgradeFromTheSixthReleaseIsFinalized(t *testing.T)
 		return r.Stdout
 	}
 	c.AwaitHealthy(wait.Timeout)
-	cli("health")
+	cli("health", "--wait", wait.Timeout.String())
 	wantWords(t, cli("kv", "count", "--prefix", "user"), fmt.Sprint(len(s.keys)))
 	cli("kv", "put", string(s.keys[0]), "first")
 	cli("ranges", "split", "--at", string(s.keys[2])+"x")

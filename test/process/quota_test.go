@@ -129,7 +129,7 @@ func TestAFullPrefixRefusesEveryKindOfWriteAndNoOthers(t *testing.T) {
 		t.Errorf("a transaction: %v", err)
 	}
 	c.wantCode(3, "kv", "get", "free")
-	wantWords(t, c.wantCode(0, "health", "-o", "json"), "refuses new data")
+	wantWords(t, c.wantCode(0, "health", "--wait", wait.Timeout.String(), "-o", "json"), "refuses new data")
 	wantWords(t, c.wantCode(0, "quota", "set", "go/inner/", "1GiB"), "inside a full prefix")
 	if got := c.usageOf("go/inner/").State; got != observe.StateInsideFull {
 		t.Errorf("the inner prefix is %q", got)
@@ -138,7 +138,7 @@ func TestAFullPrefixRefusesEveryKindOfWriteAndNoOthers(t *testing.T) {
 	noError(t, os.WriteFile(file, []byte("go/imported\t1\n"), 0o600))
 	wantWords(t, c.wantCode(5, "kv", "import", file), "its quota is 2.0 MiB")
 	wantWords(t, c.wantCode(5, "kv", "import", "--bulk", file), "its quota is 2.0 MiB")
-	c.wantCode(0, "health")
+	c.AwaitHealthy(wait.Timeout)
 	wantWords(t, c.wantCode(0, "quota", "ls"), `"go/inner/"`, "2.0 MiB", observe.StateInsideFull)
 	wantWords(t, c.wantCode(0, "quota", "ls", "-o", "json"), `"quotas"`, `"one/"`)
 	c.wantCode(0, "kv", "get", "go/000000")
