@@ -3,6 +3,7 @@ package ranges
 import (
 	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
@@ -71,6 +72,9 @@ func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Res
 	view := t.viewOf(e)
 	s := view.state.Load()
 	rd := &read{r: view, req: req, term: s.term, ts: req.Timestamp, word: missed}
+	// A new timestamp is exact (kv.ExactIn): a confirmed mark has no locks, all of its versions are
+	// below the timestamp, and any later leader writes above it.
+	rd.generation = ids.Generation(s.desc.GetGeneration())
 	if s.offline() && req.Epoch == 0 && !rd.isExport() && rd.verb().read != nil {
 		return false // the refusal quotes parts of the mode that the mark lacks
 	}

@@ -242,6 +242,23 @@ func TestADormantRivalIsFoundAndHalted(t *testing.T) {
 	}
 }
 
+// Otherwise a read-only transaction in one range would run again after a concurrent write.
+func TestADormantRangeChoosesAnExactSnapshot(t *testing.T) {
+	t.Parallel()
+	w := withLimits(t, nil)
+	w.leader(2).put("k", "v")
+	exact := kv.ExactIn(ids.Generation(w.descriptor(2).GetGeneration()))
+	w.sleep(2)
+	get := w.nodes[3].start(&kv.Request{Verb: kv.VerbGet, Key: key("k"), Flags: kv.FlagInstant})
+	if w.live(3); !get.resp.Found || get.resp.Count != exact || w.loads() != 0 {
+		t.Fatalf("got %+v after %d loads, want the count %x", get.resp, w.loads(), exact)
+	}
+	leader, _ := w.wakeWithout(2)
+	if version := leader.put("k", "new"); version <= get.resp.Instant {
+		t.Errorf("a write at %v follows a snapshot at %v", version, get.resp.Instant)
+	}
+}
+
 func TestADormantRangeValidatesReadsWithoutAnElection(t *testing.T) {
 	t.Parallel()
 	w := withLimits(t, nil)
