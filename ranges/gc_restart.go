@@ -1,7 +1,6 @@
 package ranges
 
 import (
-	"cmp"
 	"context"
 
 	"github.com/flotilla-kv/flotilla/internal/dormant"
@@ -13,7 +12,7 @@ import (
 // larger than they are. Compression can hide such spans, which then wait for Pebble. It is safe for
 // concurrent use.
 func (t *Table) FindEmptied(ctx context.Context) error {
-	st, view := t.cfg.Store.State(), &Replica{table: t}
+	st := t.cfg.Store.State()
 	excess, err := st.TableBytes([]byte{kv.SystemPrefix}, []byte{kv.EndPrefix})
 	t.eachState(func(_ *Replica, s *state) bool {
 		excess -= s.size() * 5 / 4
@@ -23,7 +22,7 @@ func (t *Table) FindEmptied(ctx context.Context) error {
 		return err
 	}
 	t.eachState(func(r *Replica, s *state) bool {
-		if s.initialized() && !cmp.Or(r, view).isOverwritten(s) {
+		if s.initialized() && !r.isOverwritten(s) {
 			var size int64
 			size, err = st.TableBytes(s.desc.GetStart(), s.desc.GetEnd())
 			if err == nil && size-s.size() >= max(minDeadBytes, s.size()) {
@@ -35,12 +34,17 @@ func (t *Table) FindEmptied(ctx context.Context) error {
 	return err
 }
 
-// eachState visits all replicas until visit returns false. r is nil for a dormant one.
+// eachState visits all replicas until visit returns false. The dormant ones share a stand-in, which
+// has only a table and a state.
 func (t *Table) eachState(visit func(r *Replica, s *state) bool) {
 	for _, r := range t.all() {
 		if !visit(r, r.state.Load()) {
 			return
 		}
 	}
-	t.eachMark(func(e *dormant.Entry) bool { return visit(nil, stateOfMark(e.Mark.Decode())) })
+	view := &Replica{table: t}
+	t.eachMark(func(e *dormant.Entry) bool {
+		view.state.Store(stateOfMark(e.Mark.Decode()))
+		return visit(view, view.state.Load())
+	})
 }
