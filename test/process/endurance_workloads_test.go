@@ -84,7 +84,9 @@ type expiringKey struct {
 func (x *expiries) step(ctx context.Context, c *tenantClients) error {
 	const ttl = 40 * time.Second
 	p := x.via(c)
-	for ; len(x.young) > 0 && time.Since(x.young[0].sent) > ttl/2; x.young = x.young[1:] {
+	// A step has the timeout of one request, so it must not catch up on a whole outage at once.
+	const maxChecks = 2
+	for i := 0; i < maxChecks && len(x.young) > 0 && time.Since(x.young[0].sent) > ttl/2; i++ {
 		k := x.young[0]
 		value, err := p.get(ctx, k.key)
 		if err != nil {
@@ -93,14 +95,15 @@ func (x *expiries) step(ctx context.Context, c *tenantClients) error {
 		if age := time.Since(k.sent); string(value) != k.key && age < ttl-expirySlack {
 			return wrongData("%s holds %q after %v of its %v", k.key, value, age, ttl)
 		}
-		x.older = append(x.older, k)
+		x.young, x.older = x.young[1:], append(x.older, k)
 	}
-	for ; len(x.older) > 0 && time.Since(x.older[0].acked) > ttl+x.grace; x.older = x.older[1:] {
+	for i := 0; i < maxChecks && len(x.older) > 0 && time.Since(x.older[0].acked) > ttl+x.grace; i++ {
 		if value, err := p.get(ctx, x.older[0].key); err != nil {
 			return err
 		} else if value != nil {
 			return wrongData("%s has outlived its %v by %v", x.older[0].key, ttl, x.grace)
 		}
+		x.older = x.older[1:]
 	}
 	x.count++
 	key, sent := fmt.Sprintf("%s%08d", x.prefix, x.count), time.Now()
