@@ -3,7 +3,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from bridge import connect_async
-from helpers import Connect, Relay
+from helpers import NEVER, Connect, Relay
 
 import flotilla
 from flotilla.testing import Node
@@ -24,3 +24,11 @@ def relay(flotilla_node: Node, flotilla_db: flotilla.Client) -> Iterator[Relay]:
 @pytest.fixture
 def db(connect: Connect, flotilla_node: Node, flotilla_db: flotilla.Client) -> flotilla.Client:
     return connect(flotilla_node.endpoint)
+
+
+@pytest.fixture
+def no_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep calls from becoming overdue, and writes from reading a new version first."""
+    monkeypatch.setattr("flotilla._call._OVERDUE_SECONDS", NEVER)
+    monkeypatch.setattr("flotilla._transport._VERSION_SECONDS", NEVER)
+    monkeypatch.setattr("flotilla._transport._SINGLE_USE_VERSION_SECONDS", NEVER)

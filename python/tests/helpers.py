@@ -21,6 +21,7 @@ Connect = Callable[..., flotilla.Client]
 BIN = Path(os.environ["FLOTILLA_BIN_DIR"])
 FIRST_PORT = int(os.environ["FLOTILLA_TEST_PORT"])
 WAIT_SECONDS = 60
+NEVER = 10 * WAIT_SECONDS
 
 
 class Cluster:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import pytest
-from helpers import BIN, WAIT_SECONDS, Connect, Relay, in_child
+from helpers import BIN, NEVER, WAIT_SECONDS, Connect, Relay, in_child
 
 import flotilla
 from flotilla import AsyncClient, Client, _asyncio_batch
@@ -27,7 +27,8 @@ T = TypeVar("T")
 Json = dict[str, Any]
 
 KEYS = [b"%03d" % i for i in range(40)]
-NEVER = 10 * WAIT_SECONDS
+
+pytestmark = pytest.mark.usefixtures("no_timers")
 
 
 def key_of(call: Json) -> bytes:
@@ -143,14 +144,6 @@ class Handler(http.server.BaseHTTPRequestHandler):
 def gateway(flotilla_node: Node, flotilla_db: Client) -> Iterator[Gateway]:
     with contextlib.closing(Gateway(flotilla_node.endpoint)) as gateway:
         yield gateway
-
-
-@pytest.fixture(autouse=True)
-def no_timers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep calls from becoming overdue, and writes from reading a new version first."""
-    monkeypatch.setattr("flotilla._call._OVERDUE_SECONDS", NEVER)
-    monkeypatch.setattr("flotilla._transport._VERSION_SECONDS", NEVER)
-    monkeypatch.setattr("flotilla._transport._SINGLE_USE_VERSION_SECONDS", NEVER)
 
 
 @pytest.fixture

@@ -33,6 +33,7 @@ def elect(db: Client) -> None:
     db.election("name").campaign(ttl=3600).resign()
 
 
+@pytest.mark.usefixtures("no_timers")
 @pytest.mark.parametrize(("use", "left"), [(lock, []), (elect, [b"name/line"])])
 def test_a_free_lock_takes_four_requests(
     connect: Connect, relay: Relay, use: Callable[[Client], None], left: list[bytes]
@@ -45,6 +46,7 @@ def test_a_free_lock_takes_four_requests(
         assert [row.key for row in db.scan()] == left
 
 
+@pytest.mark.usefixtures("no_timers")
 def test_a_free_lock_takes_three_requests_with_a_given_session(
     connect: Connect, relay: Relay
 ) -> None:
@@ -66,6 +68,7 @@ def test_a_lock_leaves_no_key_if_the_node_does_not_report_overwritten_keys(
         assert not list(flotilla_db.scan())
 
 
+@pytest.mark.usefixtures("no_timers")
 def test_the_first_reads_of_a_transaction_overlap(relay: Relay) -> None:
     async def read(tx: AsyncReader) -> None:
         await asyncio.gather(*(tx.get(f"key/{i}") for i in range(100)))

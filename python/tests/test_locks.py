@@ -177,12 +177,16 @@ def test_a_lock_leaves_a_silent_node_as_soon_as_its_keep_alives_would(
 def test_a_failed_read_is_not_a_loss(connect: Connect, db: Client, flotilla_node: Node) -> None:
     with closing(Proxy(flotilla_node.endpoint, lambda path: path in lost)) as proxy:
         lost: set[str] = set()
-        with connect(proxy.address, timeout=2).lock("lock") as lock:
+        holder = connect(proxy.address)
+        with holder.lock("lock") as lock:
+            transport = holder._transport
+            usual, transport.timeout = transport.timeout, 2
             lost.add("/v1/read")
             proxy.paths.clear()
             eventually(lambda: proxy.paths.count("/v1/keep-alive") >= 2)
             assert lock.alive and "/v1/read" in proxy.paths
             lost.clear()
+            transport.timeout = usual
             db.delete_range("lock/")
             assert lock.wait(WAIT_SECONDS)
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from helpers import Connect
-from test_batches import NEVER, Gateway, run, until
+from helpers import NEVER, Connect
+from test_batches import Gateway, run, until
 
 import flotilla
 from flotilla import AsyncClient, Client

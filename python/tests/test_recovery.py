@@ -13,8 +13,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from helpers import WAIT_SECONDS, Connect, Relay
-from test_batches import NEVER, Gateway, error, run, until
+from helpers import NEVER, WAIT_SECONDS, Connect, Relay
+from test_batches import Gateway, error, run, until
 
 import flotilla
 from flotilla import AsyncClient, Client, Transaction, _asyncio_batch, _clock

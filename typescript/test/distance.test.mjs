@@ -2,39 +2,31 @@
 
 import assert from "node:assert/strict";
 
-import { gate, keysOf, sleep, test, times } from "./helpers.mjs";
+import { gate, keysOf, runProgram, sleep, test, times } from "./helpers.mjs";
 
-/** Returns a client, and a function that returns the paths of its requests since the last call. */
+/** Returns an endpoint, and a function that returns the paths of the requests to it. */
 async function recorded(rig) {
   const relay = await rig.relay();
   // Within a millisecond, a lock's ticket needs a further read.
   relay.onRequest = () => sleep(3);
-  const paths = () => {
-    const found = [...relay.sent.matchAll(/POST \/v1\/([a-z-]+)/g)].map((match) => match[1]);
-    relay.sent = "";
-    return found;
-  };
-  return [rig.connect(relay.address), paths];
+  const paths = () => [...relay.sent.matchAll(/POST \/v1\/([a-z-]+)/g)].map((match) => match[1]);
+  return [relay.address, paths];
 }
 
 const options = { ttlMs: 3_600_000 };
-for (const [kind, use, left] of [
-  ["lock", (db) => db.withLock("name", () => {}, options), []],
-  ["election", (db) => db.election("name").campaign("", () => {}, options), ["name/line"]],
-]) {
+for (const [kind, left] of Object.entries({ lock: [], election: ["name/line"] })) {
   test(`a free ${kind} takes four requests`, async (rig) => {
-    const [db, paths] = await recorded(rig);
-    for (let i = 0; i < 2; i++) {
-      await use(db);
-      assert.deepEqual(paths(), ["create-session", "read", "commit", "end-session"]);
-      assert.deepEqual(await keysOf(rig.db.scan("")), left);
-    }
+    const [endpoint, paths] = await recorded(rig);
+    await runProgram("free-lock.mjs", `${kind} ${endpoint}`);
+    const each = ["create-session", "read", "commit", "end-session"];
+    assert.deepEqual(paths(), [...each, ...each]);
+    assert.deepEqual(await keysOf(rig.db.scan("")), left);
   });
 }
 
 test("the first reads of a transaction overlap", async (rig) => {
-  const [db, paths] = await recorded(rig);
-  await db.view((view) => times(100, (i) => view.get(`key/${i}`)));
+  const [endpoint, paths] = await recorded(rig);
+  await rig.connect(endpoint).view((view) => times(100, (i) => view.get(`key/${i}`)));
   const sent = paths();
   assert.ok(sent.length <= 4, `only concurrent reads share a batch: ${sent}`);
 });
