@@ -32,21 +32,38 @@ const (
 func (n *node) compareMarks(
 	to ids.NodeID, r *metapb.CompareMarksRequest, done func(*metapb.CompareMarksReply, error),
 ) {
-	//lint:allow bare-go it ends with its connection, and done only answers waiting requests
+	//lint:allow bare-go it ends with its connection, and endComparisons waits for done
 	go func() {
-		conn, err := n.router.Conn(to)
-		if err == nil && !n.transport.AcceptedBy(to) {
-			err = admin.ErrNoHandshake
+		reply, err := n.sendComparison(to, r)
+		n.comparing.RLock()
+		defer n.comparing.RUnlock()
+		if !n.comparisonsEnded {
+			done(reply, err)
 		}
-		if err != nil {
-			done(nil, err)
-			return
-		}
-		timeout := n.router.Extend(compareMarksTimeout)
-		ctx, cancel := context.WithTimeout(context.Background(), timeout)
-		defer cancel()
-		done(adminpb.NewMarksClient(conn).Compare(ctx, r))
 	}()
+}
+
+func (n *node) sendComparison(
+	to ids.NodeID, r *metapb.CompareMarksRequest,
+) (*metapb.CompareMarksReply, error) {
+	conn, err := n.router.Conn(to)
+	if err != nil {
+		return nil, err
+	}
+	if !n.transport.AcceptedBy(to) {
+		return nil, admin.ErrNoHandshake
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), n.router.Extend(compareMarksTimeout))
+	defer cancel()
+	return adminpb.NewMarksClient(conn).Compare(ctx, r)
+}
+
+// endComparisons waits for the running callbacks of compareMarks, and drops later ones. They may
+// read the store, which is about to close.
+func (n *node) endComparisons() {
+	n.comparing.Lock()
+	defer n.comparing.Unlock()
+	n.comparisonsEnded = true
 }
 
 // markChanged queues a mark, or its absence. Raft workers call it, and it never blocks.
