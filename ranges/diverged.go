@@ -177,16 +177,24 @@ func (t *Table) HandleDivergence(m *metapb.Contest) (settled uint64) {
 		m.Knows.ReplicaId = uint64(r.self)
 		m.Knows.Index, m.Knows.Term = uint64(s.applied), uint64(s.term)
 	}
+	t.haltDiverged(r, m)
+	return 0
+}
+
+// haltDiverged records a divergence and halts its replica, unless that has happened already.
+func (t *Table) haltDiverged(r *Replica, m *metapb.Contest) {
 	if !t.diverged.put(m) {
-		return 0
+		return
 	}
 	t.persistDivergence(m)
+	// The record prevents an unload only from now on. If one came first, this loads the replica
+	// again, and it starts halted.
+	t.replica(r.id)
 	r.onWorker(func() {
 		if g := r.group(); g != nil && t.loaded(r.id) == r {
 			g.HaltDiverged(m)
 		}
 	})
-	return 0
 }
 
 // recoveredSince handles a divergence report for a range with no local replica. If an administrator

@@ -198,6 +198,7 @@ func (t *Table) writeRecovered(
 	rs, stageErr := t.stageSoleVoter(b, d, s, a)
 	err = errors.Join(err, stageErr,
 		st.State().PutDivergence(b, old.id, nil),
+		st.State().PutMark(b, old.id, ""), // a crash may have left one, which the divergence hid
 		st.Log().PrepareRecovery(b, old.id, a.Term),
 	)
 	if err != nil {

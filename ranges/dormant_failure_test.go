@@ -107,6 +107,47 @@ func TestRecoverRefusesAHealthyRangeWhetherOrNotItIsDormant(t *testing.T) {
 	}
 }
 
+func divergenceOfR2() *metapb.Contest {
+	return &metapb.Contest{RangeId: 2, Knows: &metapb.Account{NodeId: 1}, Lacks: &metapb.Account{NodeId: 2}}
+}
+
+func TestAReplicaThatIsUnloadedAsItsDivergenceArrivesIsHalted(t *testing.T) {
+	t.Parallel()
+	w := withLimits(t, nil)
+	w.leader(2).put("k", "v")
+	n := w.nodes[3]
+	found := n.table.replica(2)
+	w.sleep(2)
+	n.table.haltDiverged(found, divergenceOfR2())
+	if w.runUntilIdle(); n.table.MarkOf(2) != "" {
+		t.Fatal("the diverged replica has a mark, which serves reads")
+	}
+	must(t, n.recoverWhole(2))
+}
+
+func TestARecoveryDeletesAMarkThatACrashLeftBesideTheDivergence(t *testing.T) {
+	t.Parallel()
+	w := withLimits(t, nil)
+	w.leader(2).put("k", "old")
+	w.sleep(2)
+	w.limits = map[ids.NodeID]int{}
+	n := w.loseOthers()
+	b := n.store.NewBatch()
+	defer b.Close()
+	must(t, n.store.State().PutDivergence(b, 2, divergenceOfR2()))
+	must(t, n.store.CommitNoSync(b))
+	must(t, n.store.Flush())
+	n.crash()
+	n.restart()
+	w.tick(3)
+	must(t, n.recoverWhole(2))
+	n.put("k", "new")
+	n.crash()
+	if n.restart(); n.table.MarkOf(2) != "" {
+		t.Fatal("the mark from before the recovery is back")
+	}
+}
+
 // This follows Service.Settle for "ranges recover r2 --keep n1 --gone n3". n1 and n2 are a quorum.
 func TestThePlannerRefusesARangeThatHasAQuorumButNoLeader(t *testing.T) {
 	t.Parallel()

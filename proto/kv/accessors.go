@@ -82,7 +82,7 @@ func (r *Response) RunAgain() bool { return r.Count > 0 }
 // RunAgain is the Count of a response for which Response.RunAgain is true.
 const RunAgain = 1
 
-// Exactness returns the ExactIn value of a read whose snapshot the leader has chosen, or 0.
+// Exactness returns the ExactIn value of a read whose snapshot the range has chosen, or 0.
 func (r *Response) Exactness() uint32 { return r.Count }
 
 // ExportBytes returns the size of the page that an export asks for.

@@ -159,7 +159,7 @@ const WasAborted = 1
 // ExactIn returns the Count that marks a read's timestamp as exact for a range with the given
 // generation. A leader sets it in the response to a scan, or a get with FlagInstant, if it picked
 // the timestamp while the range had no locks. All earlier writes to the range are then at or below
-// the timestamp, and all later ones above it. Otherwise Count is 0.
+// the timestamp, and all later ones above it. A dormant replica sets it too. Otherwise Count is 0.
 func ExactIn(generation ids.Generation) uint32 { return uint32(generation) | 1<<31 }
 
 // Verbs returns all verbs in numeric order.
