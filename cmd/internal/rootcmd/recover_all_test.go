@@ -279,7 +279,8 @@ func TestRecoverForgetsOnlyTheLocksThatTheirReplicaHasResolved(t *testing.T) {
 			}
 			dir := t.TempDir()
 			l.recoverAll(t, dir, cli.ExitOK)
-			if got, _ := filepath.Glob(filepath.Join(dir, "r2-*")); len(got) != 1 || filepath.Base(got[0]) != c.want {
+			got, _ := filepath.Glob(filepath.Join(dir, "r2-*"))
+			if len(got) != 1 || filepath.Base(got[0]) != c.want {
 				t.Errorf("the key is in %v, want %s", got, c.want)
 			}
 		})
