@@ -63,7 +63,7 @@ type feed struct {
 	heard        time.Duration // when the last response arrived
 	progressAt   time.Duration // the same, not counting responses to pings
 	pollDeadline time.Duration // when the outstanding poll times out
-	backup       *Watch        // the last backup watch that subscribed here, or nil
+	backup       *Watch        // the last backup watch that subscribed here, until it stops
 	prompt       int           // number of segments whose watch has Prompt set
 	pinged       bool          // the outstanding poll is a ping
 	doublings    int           // of pollTimeout, since the segments were last up to date

@@ -195,6 +195,12 @@ func (c *Core) stopWatch(now time.Duration, w *Watch) {
 		}
 	}
 	w.segments = nil
+	// No later watch replaces this one in the feed of a node that has been removed.
+	for _, f := range c.watching.feeds {
+		if f.backup == w {
+			f.backup = nil
+		}
+	}
 }
 
 // failWatch ends a watch with a response that TakeWatch returns.

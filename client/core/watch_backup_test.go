@@ -68,3 +68,22 @@ func TestOnlyALargeIdleBackupWatchReplacesPollsWithPings(t *testing.T) {
 		}
 	}
 }
+
+// A feed outlives its node, and a watch keeps its owner's buffers reachable through its callbacks.
+func TestNoFeedKeepsAStoppedBackupWatch(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, 3, 3)
+	f := w.newWatcher("a", "z", func(w *Watch) { w.Unordered, w.Backup = true, true })
+	f.put("a")
+	f.until("the first change", 5*time.Second, func() bool { return len(f.got) == 1 })
+	w.pause(1)
+	w.cluster.Ranges[0].Leader = 2
+	f.put("b")
+	f.until("a change on another node", 6*time.Second, func() bool { return len(f.got) == 2 })
+	f.core.StopWatch(w.now, f.watch)
+	for _, feed := range f.core.watching.feeds {
+		if feed.backup != nil {
+			t.Errorf("the feed of %v keeps the watch", feed.node)
+		}
+	}
+}
