@@ -169,7 +169,9 @@ func TestReplay(t *testing.T) {
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
 	all := withSpans(withBackups(baseOptions(4)))
 	all.Expiry, all.Modes, all.Removals, all.Queues, all.Gateways = true, true, true, true, 3
-	for _, o := range []Options{all, baseOptions(5), withDormancy(all)} {
+	dormant := withDormancy(all)
+	dormant.Seed = 6
+	for _, o := range []Options{all, baseOptions(5), dormant} {
 		o.Duration, o.FaultInterval, o.TornWrites = 20*time.Second, 500*time.Millisecond, 1
 		var hashes []uint64
 		for range 2 {
