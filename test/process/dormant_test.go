@@ -292,7 +292,7 @@ func TestDormantRangesSurvivePowerFailures(t *testing.T) {
 			}
 			s.put(s.keys[i], values[i])
 		}
-		cutPower(t, c, disks)
+		cutPower(c, disks)
 		s.wantValues(func(i int) string { return values[i] })
 	}
 }

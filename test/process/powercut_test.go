@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // disk is a file-backed ext4 file system that can simulate a power failure.
@@ -75,8 +76,27 @@ func (d *disk) cut() {
 	}
 }
 
+// restart mounts the disk again after a cut.
+//
+// It mounts a copy of the image. A mount namespace that another test has created meanwhile keeps the
+// stopped file system alive, and mounting the same file would return that one: all writes would fail.
+func (d *disk) restart() {
+	d.t.Helper()
+	d.unmount()
+	copied := d.image + ".copy"
+	if out, err := exec.Command("cp", "--sparse=always", d.image, copied).CombinedOutput(); err != nil {
+		d.t.Fatalf("copy %s: %v %s", d.image, err, out)
+	}
+	if err := os.Rename(copied, d.image); err != nil {
+		d.t.Fatal(err)
+	}
+	if out, err := d.mount(); err != nil {
+		d.t.Fatalf("mount %s: %v %s", d.image, err, out)
+	}
+}
+
 // cutPower cuts the power of all nodes, starts them again, and waits until the cluster is healthy.
-func cutPower(t *testing.T, c *cluster, disks []*disk) {
+func cutPower(c *cluster, disks []*disk) {
 	// Pause the nodes first. A sync in progress during the cut may report success although its
 	// data is lost (71 of 1,200 cuts on Linux 6.18); in a real power failure no process
 	// survives to see that result.
@@ -88,10 +108,7 @@ func cutPower(t *testing.T, c *cluster, disks []*disk) {
 		p.Kill()
 	}
 	for _, d := range disks {
-		d.unmount()
-		if out, err := d.mount(); err != nil {
-			t.Fatalf("mount %s: %v %s", d.image, err, out)
-		}
+		d.restart()
 	}
 	for _, p := range c.Nodes {
 		p.Start()
@@ -110,7 +127,7 @@ func TestClusterRecoversFromAPowerFailureUnattended(t *testing.T) {
 	w := startWriters(c, cl, 8)
 	for range 2 {
 		time.Sleep(time.Second)
-		cutPower(t, c, disks)
+		cutPower(c, disks)
 		before := w.count()
 		for end := time.Now().Add(30 * time.Second); w.count() == before; {
 			if time.Now().After(end) {
@@ -120,4 +137,20 @@ func TestClusterRecoversFromAPowerFailureUnattended(t *testing.T) {
 		}
 	}
 	w.verify(t, cl)
+}
+
+// Parallel tests create mount namespaces, for example with every "ip netns exec".
+func TestADiskRestartsWhileAnotherNamespaceHasItMounted(t *testing.T) {
+	quick(t)
+	d := onDisks(t, newCluster(t, 1))[0]
+	other := &process{T: t, LogPath: filepath.Join(t.TempDir(), "log"), Executable: "unshare"}
+	other.Flags = []string{"--mount", "sh", "-c", "echo unshared && exec sleep infinity"}
+	other.Start()
+	t.Cleanup(other.Kill)
+	other.AwaitLog("unshared", wait.Timeout)
+	d.cut()
+	d.restart()
+	if err := os.WriteFile(filepath.Join(d.path, "file"), nil, 0o600); err != nil {
+		t.Error(err)
+	}
 }

@@ -73,7 +73,16 @@ func (c *Cluster) StartAll() {
 // KillOnCleanup kills the nodes when the test ends. StartAll calls it.
 func (c *Cluster) KillOnCleanup() {
 	c.T.Cleanup(func() {
+		// A node that has exited usually explains a failure, and long outputs get truncated.
+		var stopped, others []*Node
 		for _, n := range c.Nodes {
+			if n.Cmd != nil && n.isStopped() {
+				stopped = append(stopped, n)
+			} else {
+				others = append(others, n)
+			}
+		}
+		for _, n := range slices.Concat(stopped, others) {
 			n.Kill()
 			if c.T.Failed() {
 				n.ShowLog()
