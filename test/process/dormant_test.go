@@ -147,7 +147,8 @@ func TestReadsWatchesAndBackupsLoadNoDormantRange(t *testing.T) {
 	b.awaitHold(agent)
 	next := s.watchAll()
 	s.wantValues(all("first"))
-	wantWords(t, s.wantCode(0, "kv", "get", string(s.keys[3])), "first")
+	// A new client may send its get on three routes. A fourth get, by readAll, would load the range.
+	wantWords(t, s.wantCode(0, "kv", "get", string(s.keys[12])), "first")
 	if err := s.client.Txn(t.Context(), s.readAll); err != nil {
 		t.Fatal(err)
 	}
