@@ -51,6 +51,9 @@ const (
 	// keys reserves all of them. Until then it reserves only the contended key, and so delays only
 	// that key's writers.
 	conflictsAtOneKey = 6
+	// timeAtOneKey ends that phase sooner if attempts are slow. Over a long link, so many of them
+	// would use up the caller's timeout.
+	timeAtOneKey = 2 * time.Second
 	// A transaction with at most fewKeys keys reserves all of them after its first conflict. If it
 	// queued for just one, the transactions queued on its other keys would keep overtaking it.
 	fewKeys = 16
@@ -70,7 +73,9 @@ const (
 func (s *retryState) wantsAll() bool {
 	few := len(s.footprint) <= fewKeys &&
 		!slices.ContainsFunc(s.footprint, func(c kv.Check) bool { return len(c.End) > 0 })
-	return len(s.footprint) > 0 && (few || s.readOnly || s.conflicts > conflictsAtOneKey)
+	// The API's retry token has no durations, so the last attempt stands for all.
+	slow := s.conflicts > 1 && time.Duration(s.conflicts)*s.ran > timeAtOneKey
+	return len(s.footprint) > 0 && (few || s.readOnly || slow || s.conflicts > conflictsAtOneKey)
 }
 
 // queueHead returns the start of a scanned span in which the transaction deletes a key, like the
