@@ -115,7 +115,9 @@ func (e *endurance) startGenerators() {
 		}
 	}
 	for _, g := range []struct{ name, user, release, args string }{
-		{"transfers", "pay", e.current, "bank --rate 20 --hot 10 --ranges 0" + accounts},
+		// A hot account gets a transfer every five seconds. With the distant node as its leader, it
+		// can commit about one a second, and a load near that limit queues until requests time out.
+		{"transfers", "pay", e.current, "bank --rate 20 --hot 50 --ranges 0" + accounts},
 		// An application that nobody upgrades.
 		{"reads and updates", "ads", e.previous, "ycsb-b --rate 100" + records},
 		{"idle ranges", "ads", e.current, "ycsb-a --rate 4 --distribution uniform" + idle},
