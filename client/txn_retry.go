@@ -53,7 +53,7 @@ const (
 	conflictsAtOneKey = 6
 	// timeAtOneKey ends that phase sooner if attempts are slow. Over a long link, so many of them
 	// would use up the caller's timeout.
-	timeAtOneKey = 2 * time.Second
+	timeAtOneKey = 1500 * time.Millisecond
 	// A transaction with at most fewKeys keys reserves all of them after its first conflict. If it
 	// queued for just one, the transactions queued on its other keys would keep overtaking it.
 	fewKeys = 16
@@ -73,9 +73,20 @@ const (
 func (s *retryState) wantsAll() bool {
 	few := len(s.footprint) <= fewKeys &&
 		!slices.ContainsFunc(s.footprint, func(c kv.Check) bool { return len(c.End) > 0 })
-	// The API's retry token has no durations, so the last attempt stands for all.
-	slow := s.conflicts > 1 && time.Duration(s.conflicts)*s.ran > timeAtOneKey
-	return len(s.footprint) > 0 && (few || s.readOnly || slow || s.conflicts > conflictsAtOneKey)
+	return len(s.footprint) > 0 &&
+		(few || s.readOnly || s.conflicts > conflictsAtOneKey || s.wantsAllEarly())
+}
+
+// wantsAllEarly reports whether the attempts have taken longer than timeAtOneKey. The API's retry
+// token has no durations, so the last attempt stands for all.
+func (s *retryState) wantsAllEarly() bool {
+	// An attempt that outlasts its reservation would block all writers in vain.
+	if s.ran >= kv.MaxTurn {
+		return false
+	}
+	// If the user may only read one of the keys, reserving all yields a brief reservation, which is
+	// too short for a slow attempt. Every other retry therefore reserves the contended key.
+	return s.conflicts%2 == 0 && time.Duration(s.conflicts)*s.ran > timeAtOneKey
 }
 
 // queueHead returns the start of a scanned span in which the transaction deletes a key, like the

@@ -3,8 +3,10 @@ package client
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -59,5 +61,25 @@ func TestTxnReportsWhatItsReservationWaitedFor(t *testing.T) {
 	})
 	if !errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), "range r9") {
 		t.Errorf("got %v", err)
+	}
+}
+
+func TestSlowAttemptsReserveAllSoonerButStillTryTheContendedKey(t *testing.T) {
+	for ran, want := range map[time.Duration][]int{
+		10 * time.Millisecond:  {7, 8},
+		500 * time.Millisecond: {4, 6, 7, 8},
+		time.Second:            {2, 4, 6, 7, 8},
+		kv.MaxTurn:             {7, 8},
+	} {
+		s := retryState{footprint: []kv.Check{{Key: []byte("a"), End: []byte("b")}}, ran: ran}
+		var got []int
+		for s.conflicts = 1; s.conflicts <= 8; s.conflicts++ {
+			if s.wantsAll() {
+				got = append(got, s.conflicts)
+			}
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("attempts of %v reserve all after conflicts %v, want %v", ran, got, want)
+		}
 	}
 }
