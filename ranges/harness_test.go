@@ -43,6 +43,8 @@ type world struct {
 	// without which no range sleeps.
 	limits map[ids.NodeID]int
 	apart  ids.NodeID // a node that exchanges neither support nor marks
+	// onClockRead, if not nil, runs just before a node takes a timestamp.
+	onClockRead func()
 }
 
 type packet struct {
@@ -74,7 +76,13 @@ func (w *world) Wall() int64              { return w.wall }
 func (w *world) Monotonic() time.Duration { return time.Duration(w.wall) * time.Millisecond }
 
 // Wall returns the world's time plus the node's clock offset.
-func (n *node) Wall() int64              { return n.w.wall + n.ahead }
+func (n *node) Wall() int64 {
+	if n.w.onClockRead != nil {
+		n.w.onClockRead()
+	}
+	return n.w.wall + n.ahead
+}
+
 func (n *node) Monotonic() time.Duration { return n.w.Monotonic() }
 
 func newWorld(t testing.TB, n int, tune func(*Config)) *world {

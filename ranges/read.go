@@ -200,10 +200,17 @@ func (rd *read) readBelowWrites(s *state) bool {
 		return false
 	}
 	rd.original, rd.ts = rd.ts, ts
-	if ended(rd.r.table.stripes.of(rd.hash).word.Load()) == ended(before) {
+	if ended(rd.r.table.stripes.of(rd.hash).word.Load()) == ended(before) && !rd.isBelowLock() {
 		rd.word = before
 	}
 	return true
+}
+
+// isBelowLock reports whether a get that need not wait may have a lock above its timestamp. Its row
+// must not be cached. If the get began after announceLock, the row's stamp would stay valid until
+// the lock is resolved, and the transaction may be acknowledged before that.
+func (rd *read) isBelowLock() bool {
+	return rd.r.inFlight.locks.Load() > 0 && rd.r.latches.Locked(string(rd.req.Key))
 }
 
 // admit checks the bounds and clips the span to them. It returns a response if there is nothing to

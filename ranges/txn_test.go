@@ -366,3 +366,38 @@ func TestALargeTransactionEndsInSeveralEntries(t *testing.T) {
 	}
 	p.nothingLeft()
 }
+
+// A get that begins between the announcement of a lock and its timestamp rightly reads below the
+// lock. The cache must not keep that row: the transaction may be acknowledged while it is locked.
+func TestAGetBelowALockLeavesNoRowInTheCache(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, func(c *Config) { c.RowCacheBytes = 1 << 20 })
+	p.lease = leased
+	for _, n := range p.nodes[1:] {
+		t.Cleanup(n.table.Close)
+	}
+	l := p.leader(p.right)
+	l.put("x", "old")
+	l.warm("x")
+	get := func() *call { return l.start(&kv.Request{Verb: kv.VerbGet, Key: key("x")}) }
+	var below *call
+	p.onClockRead = func() {
+		if l.table.replica(p.right).inFlight.locks.Load() > 0 {
+			p.onClockRead = nil
+			below = get()
+		}
+	}
+	at := p.lock()
+	p.runUntilIdle()
+	if below.count != 1 || string(below.resp.Value) != "old" {
+		t.Fatalf("the get below the lock got %+v", below.resp)
+	}
+	l.table.WaitRowCache()
+	p.decide(kv.FlagCommit, at)
+	after := get()
+	wantCode(t, l.do(p.resolveRequest("x", kv.FlagCommit, at)), kv.CodeOK)
+	if after.count != 1 || string(after.resp.Value) != "two" {
+		t.Errorf("a get after the commit got %+v", after.resp)
+	}
+	p.check()
+}
