@@ -77,8 +77,8 @@ func (s *retryState) wantsAll() bool {
 		(few || s.readOnly || s.conflicts > conflictsAtOneKey || s.wantsAllEarly())
 }
 
-// wantsAllEarly reports whether the attempts have taken longer than timeAtOneKey. The API's retry
-// token has no durations, so the last attempt stands for all.
+// wantsAllEarly reports whether a slow transaction should reserve all its keys and spans before
+// conflictsAtOneKey. The API's retry token has no durations, so the last attempt stands for all.
 func (s *retryState) wantsAllEarly() bool {
 	// An attempt that outlasts its reservation would block all writers in vain.
 	if s.ran >= kv.MaxTurn {

@@ -28,7 +28,7 @@ import (
 // below it was missing, so the row is the newest. If a write finishes while the row is being read,
 // the row gets the earlier stamp, which never matches again. A timestamp that the client chose may
 // be in the past, so such a get also checks that its iterator has no newer version (read.lookUp).
-// The row of a locked key is never inserted (read.isBelowLock).
+// A get that finds its key locked does not insert its row (read.isBelowLock).
 //
 // The generation must also stay the same from before the timestamp is fixed until the read ends. A
 // key that left in a split and returned in a merge may have been written on another node, above the

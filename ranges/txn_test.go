@@ -367,15 +367,47 @@ func TestALargeTransactionEndsInSeveralEntries(t *testing.T) {
 	p.nothingLeft()
 }
 
-// A get that begins between the announcement of a lock and its timestamp rightly reads below the
-// lock. The cache must not keep that row: the transaction may be acknowledged while it is locked.
-func TestAGetBelowALockLeavesNoRowInTheCache(t *testing.T) {
-	t.Parallel()
+// newCachedPair returns a pair whose nodes have row caches and leases.
+func newCachedPair(t *testing.T) *pair {
 	p := newPair(t, func(c *Config) { c.RowCacheBytes = 1 << 20 })
 	p.lease = leased
 	for _, n := range p.nodes[1:] {
 		t.Cleanup(n.table.Close)
 	}
+	return p
+}
+
+// A client that has lost its commit's response asks for the outcome, and may then read at once.
+func TestAGetAfterAQueriedCommitMissesTheCachedRow(t *testing.T) {
+	t.Parallel()
+	p := newCachedPair(t)
+	two := p.leader(p.right).do(p.lockRequest("x", "two", 1))
+	wantCode(t, two, kv.CodeOK)
+	l := p.leader(p.left)
+	l.warm("b")
+	l.start(&kv.Request{
+		Verb: kv.VerbCommit, Identity: p.id, Timestamp: two.Timestamp, Others: [][]byte{key("x")},
+		Ops: []kv.Op{{Key: key("b"), Value: []byte("one")}},
+	})
+	l.step() // evaluated and proposed
+	after := &call{}
+	query := &kv.Request{Verb: kv.VerbDecide, Identity: p.id, Ops: []kv.Op{{Key: key("b")}}}
+	l.table.Submit(query, func(outcome *kv.Response) {
+		if outcome.Found {
+			after = l.start(&kv.Request{Verb: kv.VerbGet, Key: key("b")})
+		}
+	})
+	p.runUntilIdle()
+	if after.count != 1 || string(after.resp.Value) != "one" {
+		t.Errorf("a get after the commit got %+v", after.resp)
+	}
+}
+
+// A get that begins between the announcement of a lock and its timestamp rightly reads below the
+// lock. The cache must not keep that row: the transaction may be acknowledged while it is locked.
+func TestAGetBelowALockLeavesNoRowInTheCache(t *testing.T) {
+	t.Parallel()
+	p := newCachedPair(t)
 	l := p.leader(p.right)
 	l.put("x", "old")
 	l.warm("x")
@@ -389,8 +421,8 @@ func TestAGetBelowALockLeavesNoRowInTheCache(t *testing.T) {
 	}
 	at := p.lock()
 	p.runUntilIdle()
-	if below.count != 1 || string(below.resp.Value) != "old" {
-		t.Fatalf("the get below the lock got %+v", below.resp)
+	if below == nil || below.count != 1 || string(below.resp.Value) != "old" {
+		t.Fatalf("the get below the lock is %+v", below)
 	}
 	l.table.WaitRowCache()
 	p.decide(kv.FlagCommit, at)
