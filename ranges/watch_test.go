@@ -457,3 +457,38 @@ func TestQuickResumeReadsFromTheRing(t *testing.T) {
 		t.Fatalf("%d passes over the store, got %+v", after-before, again.pieces[0].got)
 	}
 }
+
+// A cached row is served until its write is retracted, so no watcher may get the change earlier.
+func TestAGetIsNotOlderThanAChangeThatAWatcherHas(t *testing.T) {
+	t.Parallel()
+	w := oneNode(t, func(c *Config) { c.RowCacheBytes = 1 << 20 })
+	w.lease = leased
+	n := w.nodes[1]
+	t.Cleanup(n.table.Close)
+	n.put("b", "old")
+	n.warm("b")
+	x := w.watch("b", "c", n.clock.Peek())
+	x.read(10)
+	p, r := x.pieces[0], n.table.find(key("b"))
+
+	var second, get *call
+	watched, acknowledged := 0, 0
+	// The first write's response interrupts the Raft worker between the two writes.
+	n.table.Submit(n.putRequest("a", "new"), func(*kv.Response) {
+		r.changes.advance(0) // as the job of an earlier entry does
+		if resp := p.watch.Next(x.bytes); resp != nil {
+			watched = len(resp.Rows)
+		}
+		get, acknowledged = n.start(&kv.Request{Verb: kv.VerbGet, Key: key("b")}), second.count
+	})
+	second = n.start(n.putRequest("b", "new"))
+	w.runUntilIdle()
+	if acknowledged != 0 || string(get.resp.Value) != "old" {
+		t.Fatalf("the get did not run before the second write ended: %+v", get.resp)
+	}
+	if watched != 0 {
+		t.Fatal("a get returned the old value after a watcher had the new one")
+	}
+	p.woken = true
+	x.check()
+}
