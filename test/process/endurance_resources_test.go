@@ -7,10 +7,12 @@ import (
 	"io/fs"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"runtime"
 	"sync"
 	"syscall"
+	"testing"
 	"time"
 )
 
@@ -81,18 +83,36 @@ func (e *endurance) sampleProcesses() {
 		pids[source] = append(pids[source], pid)
 	}
 	for source, all := range pids {
-		resident, files := 0, 0
+		resident, files, tables := 0, 0, 0
 		for _, pid := range all {
 			// A process that has just been killed counts as empty.
 			var virtualPages, residentPages int
 			statm, _ := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
 			_, _ = fmt.Sscan(string(statm), &virtualPages, &residentPages)
-			open, _ := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
-			resident, files = resident+residentPages*os.Getpagesize(), files+len(open)
+			resident += residentPages * os.Getpagesize()
+			ownTables, others := countOpenFiles(pid)
+			tables, files = tables+ownTables, files+others
 		}
 		e.timeline.add(residentMetric, source, e.timeline.now(), float64(resident)/1e6/float64(len(all)))
 		e.timeline.add(filesMetric, source, e.timeline.now(), float64(files)/float64(len(all)))
+		if tables > 0 {
+			e.timeline.add(tablesMetric, source, e.timeline.now(), float64(tables)/float64(len(all)))
+		}
 	}
+}
+
+// countOpenFiles counts the storage engine's tables apart, because their swings would hide a leak of
+// other descriptors. A table that is deleted and still open is among the others: Linux appends
+// " (deleted)" to its name.
+func countOpenFiles(pid int) (tables, others int) {
+	dir := fmt.Sprintf("/proc/%d/fd", pid)
+	open, _ := os.ReadDir(dir)
+	for _, fd := range open {
+		if name, _ := os.Readlink(filepath.Join(dir, fd.Name())); filepath.Ext(name) == ".sst" {
+			tables++
+		}
+	}
+	return tables, len(open) - tables
 }
 
 func (e *endurance) sampleDisks() {
@@ -150,4 +170,30 @@ func (e *endurance) sampleRuntime(ctx context.Context, web *http.Client, source 
 	heap := read("go_memstats_heap_alloc_bytes") - read("flotilla_store_block_cache_bytes")
 	e.timeline.add(heapMetric, source, e.timeline.now(), heap/1e6)
 	e.timeline.add(goroutineMetric, source, e.timeline.now(), read("go_goroutines"))
+}
+
+func TestATableThatIsDeletedAndOpenCountsAsAnotherFile(t *testing.T) {
+	quick(t)
+	if runtime.GOOS != "linux" {
+		t.Skip("SKIPPED without /proc")
+	}
+	table, err := os.Create(filepath.Join(t.TempDir(), "000001.sst"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer table.Close()
+	// Other tests open files in this process, so a child holds the table.
+	child := exec.CommandContext(t.Context(), "sleep", "3600")
+	child.Stdin = table
+	if err := child.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = child.Wait() })
+	live, _ := countOpenFiles(child.Process.Pid)
+	if err := os.Remove(table.Name()); err != nil {
+		t.Fatal(err)
+	}
+	if deleted, _ := countOpenFiles(child.Process.Pid); live != 1 || deleted != 0 {
+		t.Errorf("counted %d tables, and %d after the deletion", live, deleted)
+	}
 }

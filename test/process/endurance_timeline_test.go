@@ -24,7 +24,8 @@ const (
 	residentMetric  = "resident memory, MB"
 	heapMetric      = "live heap without the block cache, MB"
 	diskMetric      = "disk, MB"
-	filesMetric     = "open files"
+	filesMetric     = "open files without tables"
+	tablesMetric    = "open tables"
 	goroutineMetric = "goroutines"
 
 	// levelLength is the shortest run whose second half follows the upgrade and two GC windows. The
@@ -217,6 +218,8 @@ func levelGrowth(metric, source string, points []point) float64 {
 		return 1.03 // most are in pools of a fixed size
 	case metric == filesMetric && highest(points) < 30:
 		return 1.25 // two more connections are no sign of a leak
+	case metric == tablesMetric:
+		return 1.25 // their number rises for minutes, and one compaction then halves it
 	case metric == residentMetric && (source == firstNode || source == standbyNode):
 		return 1.25 // it follows the block cache; heapMetric shows a leak in these nodes sooner
 	}
@@ -224,7 +227,7 @@ func levelGrowth(metric, source string, points []point) float64 {
 }
 
 func resourceMetrics() []string {
-	return []string{residentMetric, heapMetric, diskMetric, filesMetric, goroutineMetric}
+	return []string{residentMetric, heapMetric, diskMetric, filesMetric, tablesMetric, goroutineMetric}
 }
 
 func TestTheTimelineReportsFailuresOutagesAndGrowth(t *testing.T) {
