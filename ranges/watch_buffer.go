@@ -90,17 +90,10 @@ func newChangeBuffer(r *Replica, s *state) *changeBuffer {
 
 // feedChanges passes applied batches to the change buffer. It runs on the Raft worker before the
 // writes are retracted, so the buffer is complete whenever no write is in flight.
-func (r *Replica) feedChanges(batches [][]byte) {
+func (r *Replica) feedChanges(batches [][]byte, closed hlc.Timestamp) {
 	t := r.changes
 	t.mu.Lock()
 	t.applied = append(t.applied, batches...)
-	t.mu.Unlock()
-}
-
-// closeApplied lets watchers have the changes up to the log's closed timestamp. It must follow the
-// retraction of their writes, until which a get may return the cached row that they replace.
-func (t *changeBuffer) closeApplied(closed hlc.Timestamp) {
-	t.mu.Lock()
 	t.logClosed = max(t.logClosed, closed)
 	t.mu.Unlock()
 }

@@ -82,7 +82,8 @@ func (w *write) sumAll() bool {
 }
 
 // sum computes an addition's result. ready is false if a write in flight hides the current value,
-// in which case the write must retry with an exclusive latch.
+// or if a failure would report a sum that is not committed. The write must then retry with an
+// exclusive latch.
 func (w *write) sum(o *op) (resp *kv.Response, ready bool) {
 	delta, _ := strconv.ParseInt(string(o.value), 10, 64) // see validateIncrement
 	have := w.r.recent.number(o.name)
@@ -107,6 +108,9 @@ func (w *write) sum(o *op) (resp *kv.Response, ready bool) {
 	}
 	if delta > 0 && have.n > math.MaxInt64-delta ||
 		delta < 0 && have.n < math.MinInt64-delta {
+		if !w.hold.Excludes(o.name) {
+			return nil, false
+		}
 		return &kv.Response{
 			Code: kv.CodeConflict, Found: true, Value: strconv.AppendInt(nil, have.n, 10),
 			Timestamp: o.newest.Timestamp, Message: "the sum overflows a 64-bit integer",
