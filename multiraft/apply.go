@@ -148,5 +148,6 @@ func (st *stagedApply) finish() {
 		g.worker.queue(g)
 	}
 	g.cfg.Machine.Applied()
+	g.publishTrailing()
 	g.releaseReads()
 }

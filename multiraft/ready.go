@@ -83,6 +83,7 @@ func (g *Group) publish(rd *raft.Ready) {
 		g.status.Leader = ids.ReplicaID(ss.Lead)
 		g.status.IsLeader = ss.RaftState == raft.StateLeader
 	}
+	g.publishTrailing()
 	st := &g.status
 	sameTerm := st.Term == before.Term
 	if sameTerm && st.Leader == before.Leader && st.IsLeader == before.IsLeader {

@@ -64,6 +64,7 @@ type node struct {
 	support     *nodelease.Table // nil unless the world has disks or limits
 	jobs        []func()
 	holdJobs    bool
+	holdSyncs   bool // its disk is slow
 	down        bool
 	ahead       int64 // offset from the world's wall clock, in milliseconds
 	reports     []*metapb.RangeFact
@@ -303,11 +304,11 @@ func (n *node) step() (busy bool) {
 		return false
 	}
 	for i := range n.host.Workers() {
-		if work, syncs := n.host.PendingWork(i); work || syncs > 0 {
+		if work, syncs := n.host.PendingWork(i); work || syncs > 0 && !n.holdSyncs {
 			busy = true
 		}
 		n.host.Poll(i)
-		for n.host.CompleteSync(i) {
+		for !n.holdSyncs && n.host.CompleteSync(i) {
 		}
 	}
 	if n.holdJobs {

@@ -17,10 +17,11 @@ import (
 //
 // Within a term, only this leader's writes change the range's rows. Each write is announced in its
 // stripe and permanently changes the count when it finishes. A row can therefore also serve gets
-// while its key is being written: such a get is ordered before the writes in flight, which no
-// reader has seen. Follower applies, snapshots and removals do not change stamps, but they happen
-// in other terms, where the row is not served. Splits and merges, between which other nodes could
-// write the keys, raise the generation. Garbage collection never removes a newest value.
+// while its key is being written: such a get is ordered before the writes in flight, if no reader
+// has seen them (read.writesAreUnseen). Follower applies, snapshots and removals do not change
+// stamps, but they happen in other terms, where the row is not served. Splits and merges, between
+// which other nodes could write the keys, raise the generation. Garbage collection never removes a
+// newest value.
 //
 // A row is inserted only if no write finished in its stripe between just before the read fixed its
 // timestamp and the point when it had waited for the writes in flight, or moved below them

@@ -135,3 +135,37 @@ func TestFollowerRefusesReadsOfMissingData(t *testing.T) {
 	r.reads.replaced()
 	wantCode(t, c.resp, kv.CodeNotLeader)
 }
+
+// Two followers can commit and apply a write while the leader still waits for its own disk.
+func TestAGetIsNotOlderThanWhatAFollowerHasShown(t *testing.T) {
+	t.Parallel()
+	for _, cacheBytes := range []int64{0, 1 << 20} {
+		w := threeNodes(t, func(c *Config) { c.RowCacheBytes = cacheBytes })
+		w.lease = leased
+		for _, n := range w.nodes[1:] {
+			t.Cleanup(n.table.Close)
+		}
+		l := w.leader(2)
+		l.put("k", "old")
+		if cacheBytes > 0 {
+			l.warm("k")
+		}
+		l.holdSyncs = true
+		put := l.start(l.putRequest("k", "new"))
+		w.runUntilIdle()
+		l.start(l.putRequest("m", "carries the commit index"))
+		w.tick(3)
+		follower := w.followers(2)[0]
+		shown := follower.do(getAsOf("k", follower.table.replica(2).state.Load().closed))
+		if put.count != 0 || string(shown.Value) != "new" {
+			t.Fatalf("the follower is not ahead of the leader: %+v", shown)
+		}
+		get := l.start(&kv.Request{Verb: kv.VerbGet, Key: key("k")})
+		w.runUntilIdle()
+		l.holdSyncs = false
+		w.runUntilIdle()
+		if get.count != 1 || string(get.resp.Value) != "new" {
+			t.Errorf("with a cache of %d bytes, the later get returned %q", cacheBytes, get.resp.Value)
+		}
+	}
+}

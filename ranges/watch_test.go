@@ -458,7 +458,7 @@ func TestQuickResumeReadsFromTheRing(t *testing.T) {
 	}
 }
 
-// A cached row is served until its write is retracted, so no watcher may get the change earlier.
+// A watcher can get a change before its write is retracted, while the older row is still cached.
 func TestAGetIsNotOlderThanAChangeThatAWatcherHas(t *testing.T) {
 	t.Parallel()
 	w := oneNode(t, func(c *Config) { c.RowCacheBytes = 1 << 20 })
@@ -483,12 +483,10 @@ func TestAGetIsNotOlderThanAChangeThatAWatcherHas(t *testing.T) {
 	})
 	second = n.start(n.putRequest("b", "new"))
 	w.runUntilIdle()
-	if acknowledged != 0 || string(get.resp.Value) != "old" {
-		t.Fatalf("the get did not run before the second write ended: %+v", get.resp)
+	if acknowledged != 0 || watched != 1 {
+		t.Fatalf("the watcher got %d changes, after %d responses to the write", watched, acknowledged)
 	}
-	if watched != 0 {
-		t.Fatal("a get returned the old value after a watcher had the new one")
+	if string(get.resp.Value) != "new" {
+		t.Errorf("a get returned %q after a watcher had the new value", get.resp.Value)
 	}
-	p.woken = true
-	x.check()
 }
