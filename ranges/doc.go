@@ -83,7 +83,8 @@
 //     a ReadIndex. It waits for writes in flight at or below that timestamp, opens its iterator,
 //     and then rechecks the bounds, the GC threshold and that the replica exists. Its linearization
 //     point is when the timestamp is fixed. Only a get of the newest value skips the wait: it is
-//     ordered before the writes in flight to its key (read.readBelowWrites).
+//     ordered before the writes in flight to its key, unless one may be committed
+//     (read.readBelowWrites).
 //   - Apply depends only on the entry and the applied state, so every replica accepts and rejects
 //     the same entries.
 //

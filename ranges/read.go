@@ -183,10 +183,10 @@ func (s *state) missesLocks() bool {
 // This is linearizable. None of those writes has been acknowledged, so the get may be ordered
 // before them. It sees every acknowledged write, because writes to one key take their timestamps,
 // apply and finish in the same order on the Raft worker, so finished writes are below unfinished
-// ones. No other reader has seen the newer writes: this node shows a write only after it has
-// finished, and a follower only after it has committed. The get therefore waits if a committed
-// write may be unfinished. Multi-key reads, and gets that specify or report a snapshot timestamp,
-// must reflect that timestamp and wait too. So does a get whose value expires in between.
+// ones. No other reader has seen the newer writes, because no node shows a write before it has
+// committed, and the get waits if one of them may have. Multi-key reads, and gets that specify or
+// report a snapshot timestamp, must reflect that timestamp and therefore wait. So does a get whose
+// value expires in between.
 func (rd *read) readBelowWrites(s *state) bool {
 	// A write that finished since the read began may be above its timestamp. The row would then not
 	// be the newest, and must not be cached.
@@ -197,7 +197,7 @@ func (rd *read) readBelowWrites(s *state) bool {
 		return false
 	}
 	ts, ok := rd.r.latches.Below(string(rd.req.Key), rd.ts)
-	if !ok || ts <= s.threshold || rd.r.group().MayTrailFollowers() {
+	if !ok || ts <= s.threshold || ts < rd.ts && rd.r.group().MayTrailFollowers() {
 		return false
 	}
 	rd.original, rd.ts = rd.ts, ts
