@@ -70,10 +70,8 @@ FIRST         ?= 1
 SEEDS         ?= 50
 REWINDS       ?= 15
 SIM_TIMEOUT   ?= 15m
-QUICK_SEEDS   := 4
-QUICK_REWINDS := 2
-# The simulator's tests that "make test" runs.
-SIM_QUICK     := ^Test(Seeds|EqualSeedsGiveEqualTraces)$$
+QUICK_SEEDS   := 3
+QUICK_REWINDS := 1
 SIM            = test -vet=off -count=1 -timeout $(SIM_TIMEOUT) ./test/sim
 SIM_SEEDS      = $(SIM) -run '^TestSeeds$$'
 # How long "make endurance" runs.
@@ -146,7 +144,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	@$(MAKE) sim SEEDS=80 REWINDS=40
 	@$(MAKE) sim FIRST=$$((RANDOM * 10000)) SEEDS=1000 REWINDS=200 SIM_TIMEOUT=3h
 	$(GO) test -count=1 -timeout 30m ./placement ./placement/sim -placement.long
-	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit test-exhaustive
+	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit test-encrypted test-exhaustive
 	$(GO) test -count=1 -timeout 60m ./test/process -run APICommitsApplyOnce -api.commits=100000
 	@$(MAKE) sites FIRST=$$((RANDOM * 10000)) SEEDS=300
 	@$(MAKE) fuzz test-kubernetes-faults
@@ -155,6 +153,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 # leave, so it may take as long as they do.
 .PHONY: with-processes without-processes
 without-processes:
+	@nice $(MAKE) timed-test-encrypted
 	@nice $(MAKE) timed-canary-quick
 	@nice $(MAKE) timed-sim-rest SIM_TIMEOUT=45m
 	@nice $(MAKE) timed-sites SEEDS=6
@@ -201,8 +200,11 @@ test-unit: ## unit tests, and tests with nodes in one process
 	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
 	GOGC=300 $(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m -skip '$(EXHAUSTIVE)' \
 	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)')
-	GOGC=300 $(GO) test -vet=off -parallel $(PARALLEL) -skip '$(EXHAUSTIVE)' ./store -store.encrypted
 	$(GO) test -vet=off -tags faultclock ./internal/hlc/osclock
+
+.PHONY: test-encrypted
+test-encrypted: ## the store's unit tests again, with encryption
+	GOGC=300 $(GO) test -vet=off -parallel $(PARALLEL) -skip '$(EXHAUSTIVE)' ./store -store.encrypted
 
 .PHONY: test-manual
 test-manual: ## the commands of the README, the tutorial and the Go guide
@@ -271,12 +273,12 @@ sim: ## simulated clusters with faults: FIRST=1 SEEDS=50 REWINDS=15
 
 .PHONY: sim-quick
 sim-quick: ## the simulator's first few seeds
-	$(GO) $(SIM) -run '$(SIM_QUICK)' -sim.seeds=$(QUICK_SEEDS)
+	$(GO) $(SIM_SEEDS) -sim.seeds=$(QUICK_SEEDS)
 	$(GO) $(SIM_SEEDS) -sim.seeds=$(QUICK_REWINDS) -sim.rewind
 
 .PHONY: sim-rest
 sim-rest:
-	$(GO) $(SIM) -skip '$(SIM_QUICK)'
+	$(GO) $(SIM) -skip '^TestSeeds$$'
 	$(GO) test -vet=off ./placement/sim
 	$(GO) $(SIM_SEEDS) -sim.first=$$(($(QUICK_SEEDS) + 1)) \
 	  -sim.seeds=$$(($(SEEDS) - $(QUICK_SEEDS)))

@@ -25,7 +25,7 @@ jobs:
           - test test-browser test-datastore test-api-clients
           - static
           - race-packages race-nodes
-          - sim-rest canary-quick
+          - sim-rest canary-quick test-encrypted test-distance
           - process-rest process-memory
     steps:
       - uses: actions/checkout@v4
