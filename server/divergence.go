@@ -44,7 +44,8 @@ func (n *node) broadcastDivergences(ctx context.Context) error {
 			if notified[id] == nil {
 				notified[id] = make(map[uint64]time.Time)
 			}
-			wg.Go(func() { n.notifyDivergences(ctx, id, list, notified[id]) })
+			times := notified[id] // the goroutine must not read the map that this loop writes
+			wg.Go(func() { n.notifyDivergences(ctx, id, list, times) })
 		}
 		wg.Wait()
 	})

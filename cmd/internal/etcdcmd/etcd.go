@@ -32,7 +32,7 @@ Use etcdctl to read and write their keys.`,
 type keyspaceClient struct {
 	c    *client.Client
 	head []byte
-	// answered is called after each successful request.
+	// answered is called after each successful request, possibly concurrently.
 	answered func()
 }
 

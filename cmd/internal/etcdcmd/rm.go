@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -41,11 +42,11 @@ watch or health probe creates the keyspace again, empty and at a higher revision
 				if err != nil {
 					return err
 				}
-				progress, requests := cli.NewProgress(a.Stderr), 0
+				progress := cli.NewProgress(a.Stderr)
+				var requests atomic.Int64
 				k.answered = func() {
 					keepAlive()
-					requests++
-					progress.Update("deleting %s: %d requests so far", args[0], requests)
+					progress.Update("deleting %s: %d requests so far", args[0], requests.Add(1))
 				}
 				deleted, err := k.deleteAll(ctx)
 				if err == nil {
