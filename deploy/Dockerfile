@@ -4,7 +4,7 @@
 #
 # The image contains the three binaries and no shell. Data is stored in /data, owned by user 65532.
 # Backups, restores and migrations need the public CAs and /tmp; /backup is for a backup volume.
-FROM golang:1.26 AS build
+FROM golang:1.27 AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download

@@ -4,7 +4,7 @@
 // "go mod tidy" is not for this file: it would add what Flotilla itself needs.
 module github.com/flotilla-kv/flotilla
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	github.com/rhysd/actionlint/cmd/actionlint

@@ -36,6 +36,9 @@ jobs:
         with:
           go-version-file: go.mod
           cache: false # each job compiles other variants, and needs its own cache
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: actions/cache@v4
         with:
           path: ${{ runner.temp }}/cache

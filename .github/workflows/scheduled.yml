@@ -36,6 +36,9 @@ jobs:
         with:
           go-version-file: go.mod
           cache: false # the tests run as root
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - if: matrix.packages
         run: |
           sudo apt-get update

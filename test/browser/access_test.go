@@ -14,8 +14,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/chromedp/cdproto/page"
-
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/testport"
 )
@@ -75,7 +73,7 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 		b.waitText(`[data-key="list-users"] th`, "Errors")
 		b.screenshot("member-clients-failing")
 	})
-	ann.run(page.BringToFront())
+	ann.run(bringToFront())
 
 	// Ann fills her prefix, and goes on writing.
 	t.Setenv("FLOTILLA_CERTS", dir)
@@ -99,7 +97,7 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 	ann.waitText(".health", "2 warnings")
 	ann.screenshot("member-overview-full")
 
-	root.run(page.BringToFront())
+	root.run(bringToFront())
 	root.visit("/")
 	root.waitText(".verdict.warn", `"app/" refuses new data`)
 	root.waitText(".verdict.warn", "of requests")

@@ -6,7 +6,6 @@ import (
 	"os"
 	"testing"
 
-	"github.com/chromedp/cdproto/emulation"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 )
@@ -102,9 +101,9 @@ func (b *tab) saveReadmePicture() {
 	}
 	b.waitText(".health", "Degraded") // the verdict follows a fault by a few seconds
 	var png []byte
-	b.run(emulation.SetEmulatedMedia().WithFeatures([]*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: "light"}}),
+	b.run(preferTheme("light"),
 		chromedp.EmulateViewport(1360, 752, chromedp.EmulateScale(1.5)),
-		evaluate("document.activeElement.blur(); scrollTo(0, 0)", nil), chromedp.CaptureScreenshot(&png),
+		evaluate("document.activeElement.blur(); scrollTo(0, 0)", nil), store(&png, chromedp.CaptureScreenshot()),
 		chromedp.EmulateViewport(wideWindow, windowHeight))
 	if len(png) > 300_000 {
 		b.t.Errorf("the picture has %d bytes, which is too much for a README", len(png))

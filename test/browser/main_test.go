@@ -68,7 +68,7 @@ func run(m *testing.M) int {
 	defer cancel()
 	// The driver logs every event that is newer than its copy of the protocol.
 	shared.browser, _ = chromedp.NewContext(ctx, chromedp.WithErrorf(func(string, ...any) {}))
-	if err := chromedp.Run(shared.browser); err != nil {
+	if err := chromedp.Do(shared.browser); err != nil {
 		fmt.Printf("cannot start %s: %v\n", path, err)
 		return 1
 	}
@@ -110,7 +110,7 @@ func findBrowser() string {
 
 func browserOptions(path, home string) []chromedp.ExecAllocatorOption {
 	options := append(chromedp.DefaultExecAllocatorOptions[:],
-		chromedp.ExecPath(path), chromedp.UserDataDir(home), chromedp.WSURLReadTimeout(wait.Timeout),
+		chromedp.ExecPath(path), chromedp.UserDataDir(home), chromedp.StartTimeout(wait.Timeout),
 		chromedp.Env("HOME="+home, "XDG_CONFIG_HOME="+home, "XDG_CACHE_HOME="+home),
 		chromedp.Flag("no-sandbox", os.Getuid() == 0),
 		chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))

@@ -6,7 +6,6 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/chromedp/cdproto/input"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
@@ -54,7 +53,7 @@ func TestOverviewRangesAndEvents(t *testing.T) {
 	b.press("gr")
 	b.waitText("td", `"zz/<img src=x onerror=alert(1)>\x1b[31m\u202e"`)
 	x, y := b.pointAt(".heat-row", "zx/orders/")
-	b.run(chromedp.MouseEvent(input.MouseMoved, x, y))
+	b.run(chromedp.MouseEvent(chromedp.MouseMoved, x, y))
 	b.waitText(".tooltip:not([hidden])", "served by")
 	b.screenshot("ranges")
 	b.click(".heat-row", "zx/orders/")

@@ -2,7 +2,6 @@ package browser
 
 import (
 	"bufio"
-	"context"
 	"flag"
 	"fmt"
 	"math"
@@ -13,9 +12,6 @@ import (
 	"strings"
 	"testing"
 	"time"
-
-	"github.com/chromedp/cdproto/page"
-	"github.com/chromedp/chromedp"
 
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
@@ -36,10 +32,7 @@ func TestPageLoadTimes(t *testing.T) {
 	c := newCluster(t, "--merge-below=0")
 	populate(t, c, *scale)
 	b := openTab(t, startConsole(t, c))
-	b.run(chromedp.ActionFunc(func(ctx context.Context) error {
-		_, err := page.AddScriptToEvaluateOnNewDocument(recordLoadTime).Do(ctx)
-		return err
-	}))
+	b.run(evaluateOnLoad(recordLoadTime))
 	paths := []string{
 		"/", "/ranges", "/ranges/2", "/keys", "/keys?keyspace=k1",
 		fmt.Sprintf("/keys?key=%x&tab=history", scaleKey(0)),

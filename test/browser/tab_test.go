@@ -10,7 +10,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/chromedp/cdproto/emulation"
+	"github.com/chromedp/cdproto/input"
 	cdplog "github.com/chromedp/cdproto/log"
 	"github.com/chromedp/cdproto/network"
 	"github.com/chromedp/cdproto/page"
@@ -60,11 +60,10 @@ func openTab(t *testing.T, address string) *tab {
 			t.Error(problem)
 		}
 	})
-	chromedp.ListenTarget(ctx, b.onEvent)
-	if err := chromedp.Run(ctx); err != nil { // the tab lives as long as this first context
+	if err := chromedp.Listen(ctx, b.onEvent); err != nil { // the tab lives as long as this first context
 		t.Fatal(err)
 	}
-	b.run(page.BringToFront(), chromedp.EmulateViewport(wideWindow, windowHeight),
+	b.run(bringToFront(), chromedp.EmulateViewport(wideWindow, windowHeight),
 		chromedp.Navigate(address))
 	return b
 }
@@ -79,13 +78,13 @@ func (b *tab) onEvent(event any) {
 	case *runtime.EventExceptionThrown:
 		report("uncaught exception: %v", e.ExceptionDetails)
 	case *runtime.EventConsoleAPICalled:
-		if e.Type == runtime.APITypeError {
+		if e.Type == runtime.ConsoleAPICalledTypeError {
 			report("console.error: %s %s", e.Args[0].Value, e.Args[0].Description)
 		}
 	case *cdplog.EventEntryAdded: // includes violations of the content security policy
 		// Pages display the errors of API requests, and tests check them there.
-		api := e.Entry.Source == cdplog.SourceNetwork && strings.HasPrefix(e.Entry.URL, b.origin+"/api/")
-		if e.Entry.Level == cdplog.LevelError && !api {
+		api := e.Entry.Source == cdplog.EntrySourceNetwork && strings.HasPrefix(e.Entry.URL, b.origin+"/api/")
+		if e.Entry.Level == cdplog.EntryLevelError && !api {
 			report("browser error: %s %s", e.Entry.Text, e.Entry.URL)
 		}
 	case *network.EventRequestWillBeSent:
@@ -98,13 +97,13 @@ func (b *tab) onEvent(event any) {
 	}
 }
 
-func (b *tab) try(actions ...chromedp.Action) error {
+func (b *tab) try(actions ...action) error {
 	ctx, cancel := context.WithTimeout(b.ctx, wait.Timeout)
 	defer cancel()
-	return chromedp.Run(ctx, actions...)
+	return chromedp.Do(ctx, actions...)
 }
 
-func (b *tab) run(actions ...chromedp.Action) {
+func (b *tab) run(actions ...action) {
 	b.t.Helper()
 	if err := b.try(actions...); err != nil {
 		b.t.Fatal(err)
@@ -115,13 +114,6 @@ func (b *tab) run(actions ...chromedp.Action) {
 func (b *tab) visit(path string) {
 	b.t.Helper()
 	b.run(chromedp.Navigate(b.origin + path))
-}
-
-// evaluate returns an action that evaluates JavaScript, and awaits the result if it is a promise.
-func evaluate(script string, result any) chromedp.Action {
-	return chromedp.Evaluate(script, result, func(p *runtime.EvaluateParams) *runtime.EvaluateParams {
-		return p.WithAwaitPromise(true)
-	})
 }
 
 // eval evaluates JavaScript. result may be nil.
@@ -182,7 +174,7 @@ func (b *tab) press(keys string) {
 		events := kb.Encode(r)
 		down, up := events[0], events[len(events)-1]
 		down.Text = events[1].Text
-		b.run(down, up)
+		b.run(command(input.DispatchKeyEvent, *down), command(input.DispatchKeyEvent, *up))
 	}
 }
 
@@ -191,8 +183,7 @@ func (b *tab) press(keys string) {
 // It becomes window.edits.
 func (b *tab) prepare(edits string) {
 	b.t.Helper()
-	b.run(chromedp.ActionFunc(func(ctx context.Context) error {
-		_, err := page.AddScriptToEvaluateOnNewDocument(`window.edits = ` + edits + `;
+	b.run(evaluateOnLoad(`window.edits = ` + edits + `;
 		window.replies = {};
 		window.fetch = ((original) => async (url, options) => {
 			const [path] = url.split('?');
@@ -200,9 +191,7 @@ func (b *tab) prepare(edits string) {
 			const reply = edits[path] && response.ok ? edits[path](await response.json()) : response;
 			replies[path] = (replies[path] ?? 0) + 1;
 			return reply instanceof Response ? reply : Response.json(reply);
-		})(window.fetch)`).Do(ctx)
-		return err
-	}))
+		})(window.fetch)`))
 }
 
 // clippedTables is JavaScript for the headings of the tables that need scrolling sideways.
@@ -228,11 +217,10 @@ func (b *tab) screenshot(name string) {
 			continue
 		}
 		for _, theme := range []string{"dark", "light"} {
-			b.run(emulation.SetEmulatedMedia().WithFeatures(
-				[]*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: theme}}))
+			b.run(preferTheme(theme))
 			b.waitFor(fmt.Sprintf("document.documentElement.dataset.theme === %q", theme))
 			var png []byte
-			b.run(chromedp.FullScreenshot(&png, 100))
+			b.run(store(&png, chromedp.FullScreenshot(100)))
 			file := filepath.Join(*screenshots, fmt.Sprintf("%s-%s-%d.png", name, theme, width))
 			_ = os.MkdirAll(*screenshots, 0o755) // WriteFile reports a failure
 			if err := os.WriteFile(file, png, 0o644); err != nil {

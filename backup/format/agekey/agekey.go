@@ -32,6 +32,7 @@ var _ format.Key = (*Key)(nil)
 
 // Generate returns a new key.
 func Generate() (*Key, error) {
+	//lint:ignore SA1019 age cannot combine a post-quantum key with users' X25519 recipients
 	id, err := age.GenerateX25519Identity()
 	if err != nil {
 		return nil, err
@@ -95,6 +96,7 @@ func (k *Key) CheckRecipients(others []string) error {
 func (k *Key) Encrypt(dst io.Writer, recipients []string) (io.WriteCloser, error) {
 	var list []age.Recipient
 	for _, text := range recipients {
+		//lint:ignore SA1019 existing backups have X25519 recipients
 		parsed, err := age.ParseRecipients(strings.NewReader(text))
 		if err != nil || strings.Contains(text, "\n") {
 			// The text is not shown, because it may be a private key.
