@@ -45,7 +45,7 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, g *grpc.Server) err
 	inner.Go(func() { _ = w.inner.Serve(w.calls) }) // its listener cannot fail
 	// etcd clients use one port for both gRPC and HTTP: the JSON gateway, version and health.
 	port := muxport.Port{
-		GRPC: g, OverHTTP: membudget.LimitReadAhead(w.inner), HTTP: w.http,
+		GRPC: g, OverHTTP: w.inner, HTTP: w.http,
 		MaxStreams: maxStreams, Logger: s.cfg.Logger, CallWindow: s.cfg.Memory.CallWindow(),
 		// A port with its own certificate has no Auth to reject plaintext calls.
 		TLS: s.cfg.TLS, TLSOnly: s.cfg.TLS != nil && s.cfg.Auth == nil,
@@ -132,7 +132,8 @@ func newJSONMux() *runtime.ServeMux {
 		secure := strconv.FormatBool(r.TLS != nil)
 		return metadata.Pairs(hostKey, r.Host, callKey, id, tlsKey, secure)
 	}), runtime.WithIncomingHeaderMatcher(func(header string) (string, bool) {
-		name, ok := runtime.DefaultHeaderMatcher(header)
+		// etcd clients send tokens and "hasleader" as Grpc-Metadata-*, which the default drops.
+		name, ok := runtime.LegacyHeaderMatcher(header)
 		return name, ok && !strings.HasPrefix(strings.ToLower(name), gatewayKeyPrefix)
 	}))
 }

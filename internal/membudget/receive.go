@@ -53,7 +53,6 @@ type transportStream interface {
 type Incoming struct {
 	Size       int
 	stream     transportStream
-	body       *limitedBody // may be nil
 	compressed bool
 	limit      int
 }
@@ -66,12 +65,10 @@ func Next(ctx context.Context, limit int) (Incoming, error) {
 		return Incoming{}, status.Error(codes.Internal, "this version of gRPC cannot read a message in parts: build the node with the version in its go.mod")
 	}
 	var header [5]byte
-	body := limitedBodyOf(ctx)
-	body.grant(len(header))
 	if err := stream.ReadMessageHeader(header[:]); err != nil {
 		return Incoming{}, err
 	}
-	in := Incoming{int(binary.BigEndian.Uint32(header[1:])), stream, body, header[0] != 0, limit}
+	in := Incoming{int(binary.BigEndian.Uint32(header[1:])), stream, header[0] != 0, limit}
 	switch {
 	case in.Size > limit: // clients match gRPC's text
 		return in, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", in.Size, limit)
@@ -86,7 +83,6 @@ func (in Incoming) ReadFull(into []byte) error {
 	if len(into) == 0 {
 		return nil
 	}
-	in.body.grant(len(into))
 	err := in.stream.ReadMessageHeader(into)
 	if errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
@@ -104,8 +100,9 @@ func (in Incoming) Receive(ctx context.Context, c *Claim) ([]byte, error) {
 }
 
 func (in Incoming) receive(ctx context.Context, c *Claim) ([]byte, error) {
-	// Under net/http, a large request that waits would hold the window of its whole connection.
-	mayWait := in.Size <= MinWindow || ctx.Value(http.ServerContextKey) == nil
+	// Under net/http, gRPC reads only 32 KiB ahead. The rest of a request that waits would hold the
+	// window of its whole connection.
+	mayWait := in.Size <= Small || ctx.Value(http.ServerContextKey) == nil
 	if err := c.growForUpload(ctx, in.Size, mayWait); err != nil {
 		return nil, err
 	}

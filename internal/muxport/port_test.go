@@ -42,7 +42,6 @@ type echoPort struct {
 func newEchoGRPC() *grpc.Server {
 	return grpc.NewServer(grpc.ForceServerCodecV2(framecodec.Codec{}),
 		grpc.StaticStreamWindowSize(2<<20), grpc.StaticConnWindowSize(16<<20),
-		membudget.CountReceived(),
 		grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
 			_ = s.SetHeader(metadata.MD{"tag": metadata.ValueFromIncomingContext(s.Context(), "tag")})
 			method, _ := grpc.MethodFromServerStream(s)
@@ -54,6 +53,8 @@ func newEchoGRPC() *grpc.Server {
 			switch method {
 			case "/late/ignore":
 				return nil
+			case "/full/Receive":
+				return receiveWithoutMemory(s.Context())
 			case "/late/RecvMsg":
 				for err == nil {
 					err = s.RecvMsg(&m)
@@ -77,7 +78,7 @@ func newEchoGRPC() *grpc.Server {
 func serveEcho(t *testing.T) *echoPort {
 	e := &echoPort{NewListener(&net.UnixAddr{}), make(chan struct{}), make(chan struct{})}
 	p := Port{
-		GRPC: newEchoGRPC(), OverHTTP: membudget.LimitReadAhead(newEchoGRPC()),
+		GRPC: newEchoGRPC(), OverHTTP: newEchoGRPC(),
 		MaxStreams: 1000, Logger: slog.Default(),
 		Activity: activity.New(activity.Config{}), CallWindow: 2 << 20,
 		Drain: e.drain, DrainTimeout: time.Hour, StopStreams: func() {},

@@ -170,11 +170,11 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener, drain <-chan struct
 	defer cancel()
 	embedded.Go(func() { s.runClient(ctx) })
 	embedded.Go(func() { _ = s.batchWorkers.Run(ctx) })
-	overHTTP := s.newGRPC(membudget.CountReceived()) // for health checks and reflection
+	overHTTP := s.newGRPC()
 	defer overHTTP.Stop()
 	port := muxport.Port{
 		GRPC:     s.newGRPC(grpc.NumStreamWorkers(workers)),
-		OverHTTP: membudget.LimitReadAhead(overHTTP),
+		OverHTTP: overHTTP,
 		HTTP:     http.HandlerFunc(s.serveHTTP), MaxStreams: maxStreams,
 		TLS: s.cfg.TLS, Logger: s.cfg.Logger, Connect: s.connect,
 		Activity: s.cfg.Activity, GRPCProtocol: activity.API, HTTPProtocol: activity.APIHTTP,
