@@ -32,7 +32,7 @@ PROCESSES ?= 6
 # How many packages are tested at once: one more than the cores, because some mostly wait.
 PACKAGES  ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
 # Packages with a target of their own.
-SEPARATE := /(test/(process|manual|apiclients|bubble/(sites|distance|procedures))|sim)$$
+SEPARATE := /(test/(process|manual|apiclients|bubble.*|models/.*)|sim)$$
 # The packages where most goroutines share memory. CI runs them under the race detector, with
 # ./server/... and the THREADED tests.
 CONCURRENT := ./etcd ./rpc ./store/... ./client ./backup/agent ./internal/membudget ./internal/fairshare
@@ -144,7 +144,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 	@$(MAKE) sim SEEDS=80 REWINDS=40
 	@$(MAKE) sim FIRST=$$((RANDOM * 10000)) SEEDS=1000 REWINDS=200 SIM_TIMEOUT=3h
 	$(GO) test -count=1 -timeout 30m ./placement ./placement/sim -placement.long
-	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit test-encrypted test-exhaustive
+	seed=$$((RANDOM + 2)); FLOTILLA_SEED=$$seed RAPID_SEED=$$seed $(MAKE) test-unit test-unit-rest test-exhaustive
 	$(GO) test -count=1 -timeout 60m ./test/process -run APICommitsApplyOnce -api.commits=100000
 	@$(MAKE) sites FIRST=$$((RANDOM * 10000)) SEEDS=300
 	@$(MAKE) fuzz test-kubernetes-faults
@@ -153,7 +153,7 @@ test-long: ## 1,000 more seeds, fuzzing, and Kubernetes' tests under faults (nee
 # leave, so it may take as long as they do.
 .PHONY: with-processes without-processes
 without-processes:
-	@nice $(MAKE) timed-test-encrypted
+	@nice $(MAKE) timed-test-unit-rest
 	@nice $(MAKE) timed-canary-quick
 	@nice $(MAKE) timed-sim-rest SIM_TIMEOUT=45m
 	@nice $(MAKE) timed-sites SEEDS=6
@@ -194,16 +194,21 @@ test-exhaustive: ## a power cut at every write of a store, and every short missp
 	$(GO) test -vet=off -run '$(EXHAUSTIVE)' ./store ./cmd/internal/rootcmd
 	$(GO) test -vet=off -run '$(EXHAUSTIVE)' ./store -store.encrypted
 
+# The tests of the placement driver that take the most CPU time.
+COSTLY := ^Test(ReplicaSetsMatch|ATallyFromReplicaSets|BadDiskIsNotRefilled|AScatterGoesThrough)
+
 # The tests' heaps are small, so the default GOGC would collect garbage almost continuously.
 .PHONY: test-unit
 test-unit: ## unit tests, and tests with nodes in one process
 	@command -v promtool >/dev/null || echo "test-unit: SKIPPED without promtool: alert rules and dashboard queries"
-	GOGC=300 $(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m -skip '$(EXHAUSTIVE)' \
-	  $$($(GO) list ./... | grep -Ev '$(SEPARATE)')
+	GOGC=300 $(GO) test -vet=off -p $(PACKAGES) -parallel $(PARALLEL) -timeout 10m \
+	  -skip '$(EXHAUSTIVE)|$(COSTLY)' $$($(GO) list ./... | grep -Ev '$(SEPARATE)')
 	$(GO) test -vet=off -tags faultclock ./internal/hlc/osclock
 
-.PHONY: test-encrypted
-test-encrypted: ## the store's unit tests again, with encryption
+.PHONY: test-unit-rest
+test-unit-rest: ## costly unit tests, the fake clock, the models, and the store with encryption
+	GOGC=300 $(GO) test -vet=off -run '$(COSTLY)' ./placement
+	GOGC=300 $(GO) test -vet=off -parallel $(PARALLEL) ./test/bubble ./test/models/...
 	GOGC=300 $(GO) test -vet=off -parallel $(PARALLEL) -skip '$(EXHAUSTIVE)' ./store -store.encrypted
 
 .PHONY: test-manual
@@ -379,7 +384,7 @@ test-kubernetes-faults: ## the same while nodes are killed, paused and partition
 	  -process.kubernetes=$(CURDIR)/$(BIN)/kubernetes.test
 
 # The releases of etcdctl, and of the Node.js client, that test-etcd-clients runs.
-ETCDCTL   := 3.5.37 3.6.18 3.7.4
+ETCDCTL   := 3.5.37 3.6.18 3.7.5
 NPM_ETCD3 := 1.1.2
 
 .PHONY: test-etcd-clients

@@ -25,7 +25,7 @@ jobs:
           - test test-browser test-datastore test-api-clients
           - static
           - race-packages race-nodes
-          - sim-rest canary-quick test-encrypted test-distance
+          - sim-rest canary-quick test-unit-rest test-distance
           - process-rest process-memory
     steps:
       - uses: actions/checkout@v4
