@@ -98,7 +98,7 @@ func TestCache(t *testing.T) {
 		k8stests.RunTestCreate(ctx, t, c, c.s.stored)
 	})
 	runCachedCase(t, "Get", func(ctx context.Context, t *testing.T, c *cached) {
-		k8stests.RunTestGet(ctx, t, c)
+		k8stests.RunTestGet(ctx, t, c, c.s.advance)
 	})
 	runCachedCase(t, "ListPaging", func(ctx context.Context, t *testing.T, c *cached) {
 		k8stests.RunTestListPaging(ctx, t, c)
@@ -137,7 +137,7 @@ func TestCache(t *testing.T) {
 		k8stests.RunTestDelayedWatchDelivery(ctx, t, c)
 	})
 	runCachedCase(t, "WatchDeleteEventObjectHaveLatestRV", func(ctx context.Context, t *testing.T, c *cached) {
-		k8stests.RunTestWatchDeleteEventObjectHaveLatestRV(ctx, t, c)
+		k8stests.RunTestWatchDeleteEventObjectHaveLatestRV(ctx, t, c, true, false, nil)
 	})
 	runCachedCase(t, "WatchInitializationSignal", func(ctx context.Context, t *testing.T, c *cached) {
 		k8stests.RunTestWatchInitializationSignal(ctx, t, c)

@@ -75,7 +75,7 @@ func TestWrites(t *testing.T) {
 }
 
 func TestReads(t *testing.T) {
-	runCase(t, "Get", func(t *testing.T, s *subject) { k8stests.RunTestGet(s.ctx, t, s) })
+	runCase(t, "Get", func(t *testing.T, s *subject) { k8stests.RunTestGet(s.ctx, t, s, s.advance) })
 	runCase(t, "KeySchema", func(t *testing.T, s *subject) { k8stests.RunTestKeySchema(s.ctx, t, s) })
 	runCase(t, "ListPaging", func(t *testing.T, s *subject) {
 		k8stests.RunTestListPaging(s.ctx, t, s)
@@ -168,7 +168,10 @@ func TestWatches(t *testing.T) {
 		k8stests.RunTestWatcherTimeout(s.ctx, t, s)
 	})
 	runCase(t, "WatchDeleteEventObjectHaveLatestRV", func(t *testing.T, s *subject) {
-		k8stests.RunTestWatchDeleteEventObjectHaveLatestRV(s.ctx, t, s)
+		k8stests.RunTestWatchDeleteEventObjectHaveLatestRV(s.ctx, t, s, true, false, nil)
+	})
+	runCase(t, "WatchWithoutPrevKV", func(t *testing.T, s *subject) {
+		k8stests.RunTestWatchDeleteEventObjectHaveLatestRV(s.ctx, t, s, true, true, nil)
 	})
 	runCase(t, "WatchInitializationSignal", func(t *testing.T, s *subject) {
 		k8stests.RunTestWatchInitializationSignal(s.ctx, t, s)

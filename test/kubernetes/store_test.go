@@ -2,6 +2,7 @@ package kubernetes
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -89,8 +90,8 @@ func newSubject(t *testing.T) *subject {
 	leases := etcd3.NewDefaultLeaseManagerConfig()
 	leases.ReuseDurationSeconds = 1
 	versioner := storage.APIObjectVersioner{}
-	store, err := etcd3.New(client, compactor, s.codec, newPod, newPodList, s.prefix, "/pods/",
-		pods, s.transformer, leases,
+	store, err := etcd3.New(client, compactor, s.codec, newPod, newPodList,
+		k8stests.PodReverseKeyFunc("/pods", true), s.prefix, "/pods/", pods, s.transformer, leases,
 		etcd3.NewDefaultDecoder(s.codec, versioner), versioner)
 	if err != nil {
 		t.Fatal(err)
@@ -115,6 +116,15 @@ func newSubject(t *testing.T) *subject {
 
 func newPod() runtime.Object     { return &example.Pod{} }
 func newPodList() runtime.Object { return &example.PodList{} }
+
+// Get removes the subject's prefix from the key in an error, because the tests expect no prefix.
+func (s *subject) Get(ctx context.Context, key string, opts storage.GetOptions, out runtime.Object) error {
+	err := s.Interface.Get(ctx, key, opts, out)
+	if e, ok := errors.AsType[*storage.StorageError](err); ok {
+		e.Key = strings.TrimPrefix(e.Key, strings.TrimSuffix(s.prefix, "/"))
+	}
+	return err
+}
 
 // stored checks the raw value stored under an object's key.
 func (s *subject) stored(ctx context.Context, t *testing.T, key string) {
@@ -194,6 +204,9 @@ func (e *swappable) TransformFromStorage(
 func (e *swappable) TransformToStorage(ctx context.Context, data []byte, c value.Context) ([]byte, error) {
 	return (*e.current.Load()).TransformToStorage(ctx, data, c)
 }
+
+// UnderlyingStorage is required by the tests. A subject has no cache to bypass.
+func (s *subject) UnderlyingStorage() storage.Interface { return s.Interface }
 
 // UpdatePrefixTransformer is required by the tests. It returns a function that undoes the change.
 func (s *subject) UpdatePrefixTransformer(modify k8stests.PrefixTransformerModifier) func() {
