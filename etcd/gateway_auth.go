@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"strconv"
+	"strings"
 	"sync"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -119,17 +120,37 @@ func (s *Server) authenticateHTTP(next http.Handler) http.Handler {
 		}
 		id := s.calls.begin(call)
 		defer s.calls.end(id)
-		next.ServeHTTP(writer, r.WithContext(context.WithValue(r.Context(), callID{}, id)))
+		r = r.WithContext(context.WithValue(r.Context(), callID{}, id))
+		next.ServeHTTP(writer, escapeTokens(r))
 	})
+}
+
+// tokenHeaders are the headers that etcd's gateway turns into the metadata of a login token.
+var tokenHeaders = []string{"Grpc-Metadata-Token", "Authorization", "Grpc-Metadata-Authorization"}
+
+// escapeTokens returns a request whose tokens are printable ASCII, so that a damaged token fails
+// like any other invalid one. The gateway would drop it, and the call would then run as the user
+// of the client certificate.
+func escapeTokens(r *http.Request) *http.Request {
+	escaped := r
+	for _, header := range tokenHeaders {
+		for i, token := range r.Header.Values(header) {
+			if !strings.ContainsFunc(token, func(c rune) bool { return c < ' ' || c > '~' }) {
+				continue
+			}
+			if escaped == r {
+				escaped = r.Clone(r.Context())
+			}
+			escaped.Header[header][i] = strconv.QuoteToASCII(token)
+		}
+	}
+	return escaped
 }
 
 // httpCallContext returns a context in which an HTTP request looks like a gRPC call.
 func httpCallContext(ctx context.Context, r *http.Request) context.Context {
 	md := metadata.Pairs(hostKey, r.Host)
-	// etcd's gateway turns each of these headers into the metadata that carries a login token.
-	for _, header := range []string{
-		"Grpc-Metadata-Token", "Authorization", "Grpc-Metadata-Authorization",
-	} {
+	for _, header := range tokenHeaders {
 		md.Append(certs.AuthorizationKey, r.Header.Values(header)...)
 	}
 	return metadata.NewIncomingContext(peer.NewContext(ctx, muxport.PeerOf(r)), md)

@@ -43,7 +43,9 @@ func TestTheGatewayForwardsTheMetadataOfEtcdClients(t *testing.T) {
 	for _, header := range []string{"Authorization", "Grpc-Metadata-Authorization", "Grpc-Metadata-Token"} {
 		p.expectJSONPut(header, token, nil)
 		// If it were ignored, the call would run as the user of the client certificate.
-		p.expectJSONPut(header, "wrong", rpctypes.ErrGRPCInvalidAuthToken)
+		for _, wrong := range []string{"wrong", "\uFEFF" + token, token + "\tx", "\xff"} {
+			p.expectJSONPut(header, wrong, rpctypes.ErrGRPCInvalidAuthToken)
+		}
 	}
 
 	p = newTestPort(t)
