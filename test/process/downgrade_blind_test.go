@@ -15,7 +15,10 @@ import (
 func TestRollbackToAReleaseWithoutBlindPuts(t *testing.T) {
 	long(t)
 	old := filepath.Join(releasedPrograms(t, secondRelease), "flotilla-node")
-	c := startCluster(t, 3, "--gc-window", "20s", "--check-every", "1s", "--load-split-ops", "-1")
+	// A new leader counts its lookups from zero, and does not go blind for writes that began before
+	// its election. Long support keeps a busy machine from causing elections.
+	c := startCluster(t, 3, "--gc-window", "20s", "--check-every", "1s", "--load-split-ops", "-1",
+		"--support-duration", "3s")
 	c.eventually("placement", "pause")
 	back, current := c.Nodes[2], c.Nodes[:2]
 	names := c.names(current...)

@@ -47,11 +47,16 @@ func releasedPrograms(t *testing.T, release string) string {
 // example just after a node has started.
 func (c *cluster) eventually(args ...string) {
 	c.T.Helper()
+	ambiguous := false
 	c.poll("flotilla "+strings.Join(args, " ")+" to succeed", func() error {
-		if r := c.Flotilla(args...); r.Code != 0 {
-			return fmt.Errorf("exit code %d: %s", r.Code, r.Stderr)
+		r := c.Flotilla(args...)
+		// A split is not idempotent. If a new leader has applied an earlier attempt, the key is
+		// the start of a range, and every repetition is refused.
+		if r.Code == 0 || ambiguous && strings.Contains(r.Stderr, "the key must lie inside the range") {
+			return nil
 		}
-		return nil
+		ambiguous = ambiguous || strings.Contains(r.Stderr, "may still be applied")
+		return fmt.Errorf("exit code %d: %s", r.Code, r.Stderr)
 	})
 }
 
