@@ -59,6 +59,12 @@ func TestRoundTrips(t *testing.T) {
 			if len(operations) == 0 {
 				return
 			}
+			if testing.Short() {
+				// The race detector needs each call only once, and makes it about ten times slower.
+				// The calls still check their results, and "make test-distance" checks the counts.
+				measure(t, regions, operations)
+				return
+			}
 			baseline := measure(t, near, operations)
 			regionTimes, clientTimes := measure(t, regions, operations), measure(t, farClient, operations)
 			for i, o := range operations {
