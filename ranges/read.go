@@ -35,6 +35,7 @@ type read struct {
 	leased     bool          // served under the lease, without a ReadIndex
 	follower   bool          // served as a follower read
 	raised     bool          // ts was raised to a commit timestamp; see awaitsCommits
+	keepAlive  bool          // a keep-alive's read of its session, which bypasses the read queue
 
 	queued time.Duration  // when a scan entered the read queue
 	it     *mvcc.Iterator // set by readView.open
@@ -55,8 +56,12 @@ type read struct {
 
 // submitRead begins a read on the caller's goroutine.
 func (r *Replica) submitRead(req *kv.Request, done func(*kv.Response)) {
+	r.beginRead(read{r: r, req: req, done: done})
+}
+
+func (r *Replica) beginRead(rd read) {
 	b := &leaseReads{table: r.table}
-	b.one[0] = read{r: r, req: req, done: done}
+	b.one[0] = rd
 	b.list = b.one[:]
 	b.begin()
 }
@@ -310,8 +315,9 @@ func (rd *read) answer(resp *kv.Response) {
 	rd.done(resp)
 }
 
-// serveReads serves a job's reads from one view, off the Raft worker. After scanTurn it returns the
-// remaining scans to the queue, so that the jobs of other ranges get the worker.
+// serveReads serves a job's reads from one view, off the Raft worker. After readTurn it returns the
+// rest to the queue, so that other jobs get the reader. Gets need that too: one that loads a large
+// value takes as long as a scan.
 func (r *Replica) serveReads(list []*read) {
 	defer r.stopReadTimer(r.startReadTimer(list))
 	r.traceServing(list)
@@ -325,8 +331,10 @@ func (r *Replica) serveReads(list []*read) {
 	defer r.table.closeView(&view)
 	var err error
 	var began time.Duration
-	if len(list) > 0 && list[0].long() { // a job has only long reads, or none
+	if len(list) > 1 {
 		began = r.table.cfg.Physical.Monotonic()
+	}
+	if len(list) > 0 && list[0].long() { // a job has only long reads, or none
 		view.all, err = r.openSpan(lower, upper)
 	}
 	if err == nil {
@@ -340,7 +348,7 @@ func (r *Replica) serveReads(list []*read) {
 	}
 	now, there := r.afterOpen()
 	for i, rd := range list {
-		if i > 0 && rd.long() && r.table.cfg.Physical.Monotonic()-began > scanTurn {
+		if i > 0 && r.table.cfg.Physical.Monotonic()-began > readTurn {
 			r.reads.putBack(list[i:], r)
 			return
 		}

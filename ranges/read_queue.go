@@ -35,17 +35,38 @@ func (rd *read) long() bool {
 
 func (q *readQueue) push(rd *read, r *Replica) {
 	r.traceQueued(rd.req)
-	if rd.isExport() {
+	switch {
+	case rd.isExport():
 		// An export gets a job of its own, so that its CPU time is not counted with that of scans.
 		r.table.cfg.Scan(func() { r.serveReads([]*read{rd}) })
 		return
+	case rd.keepAlive: // its session could expire behind a backlog of gets
+		r.table.cfg.Execute(func() { r.serveReads([]*read{rd}) })
+		return
 	}
-	long, line := rd.long(), &q.short
+	long := rd.long()
 	if long {
-		rd.queued, line = r.table.cfg.Physical.Monotonic(), &q.scans
+		rd.queued = r.table.cfg.Physical.Monotonic()
+	}
+	q.add(r, long, func(waiting []*read) []*read { return append(waiting, rd) })
+}
+
+// putBack returns the rest of a job's reads to the front of their list.
+func (q *readQueue) putBack(rest []*read, r *Replica) {
+	for _, rd := range rest {
+		r.traceQueued(rd.req)
+	}
+	q.add(r, rest[0].long(), func(waiting []*read) []*read { return slices.Concat(rest, waiting) })
+}
+
+// add extends one of the lists, and schedules a job for it unless it has one.
+func (q *readQueue) add(r *Replica, long bool, extend func(waiting []*read) []*read) {
+	line := &q.short
+	if long {
+		line = &q.scans
 	}
 	q.mu.Lock()
-	line.list = append(line.list, rd)
+	line.list = extend(line.list)
 	start := !line.scheduled
 	line.scheduled = true
 	q.mu.Unlock()
@@ -55,21 +76,6 @@ func (q *readQueue) push(rd *read, r *Replica) {
 		r.table.cfg.Scan(r.serveScans)
 	default:
 		r.table.cfg.Execute(r.serveShort)
-	}
-}
-
-// putBack returns scans to the front of the queue.
-func (q *readQueue) putBack(scans []*read, r *Replica) {
-	for _, rd := range scans {
-		r.traceQueued(rd.req)
-	}
-	q.mu.Lock()
-	q.scans.list = slices.Concat(scans, q.scans.list)
-	start := !q.scans.scheduled
-	q.scans.scheduled = true
-	q.mu.Unlock()
-	if start {
-		r.table.cfg.Scan(r.serveScans)
 	}
 }
 

@@ -76,3 +76,48 @@ func TestScansThatHaveWaitedTooLongAreRefused(t *testing.T) {
 		wantCode(t, l.do(c.request(s)), kv.CodeOK)
 	}
 }
+
+// Gets are slow if they load large values. However many of those wait, they must not end a session,
+// or keep the readers from another range.
+func TestSlowGetsDelayNoKeepAliveOrOtherRange(t *testing.T) {
+	t.Parallel()
+	const gets, tolerated = 3 * maxReadsPerJob, 10
+	session := kv.SessionKey(testSession)
+	keepAlive := kv.Request{Verb: kv.VerbKeepAlive, Key: session, Limit: kv.TTLLimit(testTTL)}
+	for name, c := range map[string]struct {
+		slowKey   []byte
+		bystander kv.Request
+	}{
+		"get in another range":        {key("k"), kv.Request{Verb: kv.VerbGet, Key: session}},
+		"keep-alive in another range": {key("k"), keepAlive},
+		"keep-alive in their range":   {session, keepAlive},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSessionWorld(t) // without a lease, every get needs a reader
+			l := s.leader(1)
+			if s.leader(2) != l {
+				t.Fatal("the ranges have different leaders")
+			}
+			served, servedFirst := 0, 0
+			l.holdJobs = true
+			for range gets {
+				l.table.Submit(&kv.Request{Verb: kv.VerbGet, Key: c.slowKey}, func(*kv.Response) {
+					served++
+					s.wall += readTurn.Milliseconds() + 1
+				})
+			}
+			s.runUntilIdle()
+			var got *kv.Response
+			l.table.Submit(&c.bystander, func(r *kv.Response) { got, servedFirst = r, served })
+			for s.runUntilIdle(); len(l.jobs) > 0; s.runUntilIdle() {
+				job := l.jobs[0]
+				l.jobs = l.jobs[1:]
+				job()
+			}
+			wantCode(t, got, kv.CodeOK)
+			if served != gets || servedFirst > tolerated {
+				t.Errorf("%d of %d gets were served, %d of them first", served, gets, servedFirst)
+			}
+		})
+	}
+}

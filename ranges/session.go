@@ -220,7 +220,7 @@ func (r *Replica) submitKeepAlive(req *kv.Request, done func(*kv.Response)) {
 	left := uint32(0)
 	look := func() {
 		get := &kv.Request{Verb: kv.VerbGet, Key: req.Key, Epoch: req.Epoch}
-		r.submitRead(get, func(resp *kv.Response) {
+		r.beginRead(read{r: r, req: get, keepAlive: true, done: func(resp *kv.Response) {
 			if resp.Code == kv.CodeNotFound {
 				r.onWorker(func() { r.forgetMissingSession(req.Key) })
 			}
@@ -231,7 +231,7 @@ func (r *Replica) submitKeepAlive(req *kv.Request, done func(*kv.Response)) {
 				_, resp.Count, _ = r.table.cfg.Interpreter.Lease(req.Key, resp.Value)
 			}
 			answer(resp)
-		})
+		}})
 	}
 	note := func() {
 		r.keepAlive(req, func(refusal *kv.Response, seconds uint32) {
