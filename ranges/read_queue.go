@@ -33,6 +33,13 @@ func (rd *read) long() bool {
 	return rd.req.Verb.Keys() == kv.Span || rd.req.IsLongQuery()
 }
 
+// extendsSession reports whether a keep-alive, or the renewal of an etcd lease, may be waiting for
+// the read.
+func (rd *read) extendsSession() bool {
+	return rd.keepAlive ||
+		rd.req.IsShortQuery() && rd.r.table.cfg.Interpreter.PrecedesRenewal(rd.req.Value)
+}
+
 func (q *readQueue) push(rd *read, r *Replica) {
 	r.traceQueued(rd.req)
 	switch {
@@ -40,7 +47,7 @@ func (q *readQueue) push(rd *read, r *Replica) {
 		// An export gets a job of its own, so that its CPU time is not counted with that of scans.
 		r.table.cfg.Scan(func() { r.serveReads([]*read{rd}) })
 		return
-	case rd.keepAlive: // its session could expire behind a backlog of gets
+	case rd.extendsSession(): // the session could expire behind a backlog of gets
 		r.table.cfg.Execute(func() { r.serveReads([]*read{rd}) })
 		return
 	}

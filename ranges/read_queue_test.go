@@ -5,6 +5,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -81,7 +82,6 @@ func TestScansThatHaveWaitedTooLongAreRefused(t *testing.T) {
 // or keep the readers from another range.
 func TestSlowGetsDelayNoKeepAliveOrOtherRange(t *testing.T) {
 	t.Parallel()
-	const gets, tolerated = 3 * maxReadsPerJob, 10
 	session := kv.SessionKey(testSession)
 	keepAlive := kv.Request{Verb: kv.VerbKeepAlive, Key: session, Limit: kv.TTLLimit(testTTL)}
 	for name, c := range map[string]struct {
@@ -93,31 +93,60 @@ func TestSlowGetsDelayNoKeepAliveOrOtherRange(t *testing.T) {
 		"keep-alive in their range":   {session, keepAlive},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newSessionWorld(t) // without a lease, every get needs a reader
+			s := newSessionWorld(t)
 			l := s.leader(1)
 			if s.leader(2) != l {
 				t.Fatal("the ranges have different leaders")
 			}
-			served, servedFirst := 0, 0
-			l.holdJobs = true
-			for range gets {
-				l.table.Submit(&kv.Request{Verb: kv.VerbGet, Key: c.slowKey}, func(*kv.Response) {
-					served++
-					s.wall += readTurn.Milliseconds() + 1
-				})
-			}
-			s.runUntilIdle()
-			var got *kv.Response
-			l.table.Submit(&c.bystander, func(r *kv.Response) { got, servedFirst = r, served })
-			for s.runUntilIdle(); len(l.jobs) > 0; s.runUntilIdle() {
-				job := l.jobs[0]
-				l.jobs = l.jobs[1:]
-				job()
-			}
-			wantCode(t, got, kv.CodeOK)
-			if served != gets || servedFirst > tolerated {
-				t.Errorf("%d of %d gets were served, %d of them first", served, gets, servedFirst)
-			}
+			wantAheadOfSlowGets(t, l, kv.Request{Verb: kv.VerbGet, Key: c.slowKey}, c.bystander)
 		})
+	}
+}
+
+// A node reads a keyspace's revision and permissions before it renews a lease.
+func TestSlowGetsDelayNoStepOfALeaseRenewal(t *testing.T) {
+	t.Parallel()
+	status := keyspace.Encode(&pb.StatusRequest{})
+	guard := &keyspace.Guard{Digest: keyspace.Unchecked}
+	for name, query := range map[string][]byte{
+		"revision":        status,
+		"permissions":     keyspace.AuthQuery(),
+		"guarded":         guard.Wrap(status),
+		"a missing lease": keyspace.Encode(&pb.LeaseTimeToLiveRequest{ID: 7}),
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newSpace(t, nil)
+			short := kv.Request{Verb: kv.VerbAsk, Key: s.head, Limit: kv.ShortQuery}
+			get, step := short, short
+			get.Value, step.Value = keyspace.Encode(&pb.RangeRequest{Key: []byte("k")}), query
+			wantAheadOfSlowGets(t, s.leader(s.id), get, step)
+		})
+	}
+}
+
+// wantAheadOfSlowGets submits a request behind a backlog, with a single reader. The node must have
+// no lease, so that every read needs that reader.
+func wantAheadOfSlowGets(t *testing.T, l *node, get, bystander kv.Request) {
+	t.Helper()
+	const gets, tolerated = 3 * maxReadsPerJob, 10
+	served, servedFirst := 0, 0
+	l.holdJobs = true
+	for range gets {
+		l.table.Submit(new(get), func(*kv.Response) {
+			served++
+			l.w.wall += readTurn.Milliseconds() + 1
+		})
+	}
+	l.w.runUntilIdle()
+	var got *kv.Response
+	l.table.Submit(&bystander, func(r *kv.Response) { got, servedFirst = r, served })
+	for l.w.runUntilIdle(); len(l.jobs) > 0; l.w.runUntilIdle() {
+		job := l.jobs[0]
+		l.jobs = l.jobs[1:]
+		job()
+	}
+	wantCode(t, got, kv.CodeOK)
+	if served != gets || servedFirst > tolerated {
+		t.Errorf("%d of %d gets were served, %d of them first", served, gets, servedFirst)
 	}
 }

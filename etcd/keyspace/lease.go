@@ -94,6 +94,13 @@ func (Interpreter) Leases(head []byte) (start, end []byte) {
 	return row(head, tagLease), row(head, tagLease+1)
 }
 
+// PrecedesRenewal implements procedure.Interpreter.
+func (in Interpreter) PrecedesRenewal(query []byte) bool {
+	_, query = in.cutAllowLarge(query)
+	_, query, err := cutGuard(query)
+	return err == nil && (query[0] == kindStatus || query[0] == kindAuth || query[0] == kindLease)
+}
+
 // Lease implements procedure.Interpreter.
 func (Interpreter) Lease(key, value []byte) (id uint64, seconds uint32, ok bool) {
 	_, rest, ok := kv.CutKeyspaceKey(key)
