@@ -120,7 +120,7 @@ func (e *endurance) setQuotas() {
 
 func (e *endurance) anyMember() *member { return e.primary.members[e.random.IntN(enduringNodes)] }
 
-// restartable returns random members. The first node is never among them: it runs from its upgrade
+// restartable returns random members. The first node is never among them: once encrypted, it runs
 // to the end, so that no restart hides a leak.
 func (e *endurance) restartable(count int) (chosen []*member) {
 	for _, i := range e.random.Perm(enduringNodes - 1)[:count] {
@@ -208,8 +208,9 @@ func (e *endurance) replaceLostNode() {
 	e.primary.wantCode(0, "nodes", "decommission", lost, "--no-wait")
 }
 
-func (e *endurance) replaceRunningNode() {
-	m := e.restartable(1)[0]
+func (e *endurance) replaceRunningNode() { e.replace(e.restartable(1)[0]) }
+
+func (e *endurance) replace(m *member) {
 	m.inMaintenance.Store(true)
 	e.expectExit(m.process)
 	cmd := m.Cmd

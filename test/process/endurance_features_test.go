@@ -25,8 +25,9 @@ const (
 func featureEvents() []enduranceEvent {
 	return []enduranceEvent{
 		{name: "finalize the upgrade", kind: routineOperation, run: (*endurance).finalize},
+		{name: "replace the first node with an encrypted one", kind: routineOperation, run: (*endurance).encryptFirstNode},
 		{name: "move a node 150 ms away", kind: routineOperation, run: (*endurance).moveNodeAway},
-		{name: "replace a node with an encrypted one", kind: routineOperation, run: (*endurance).encryptNode},
+		{name: "replace another node with an encrypted one", kind: routineOperation, run: (*endurance).replaceRunningNode},
 		rotationEvent(),
 	}
 }
@@ -39,15 +40,18 @@ func (e *endurance) finalize() { e.primary.wantCode(0, "upgrade", "finalize") }
 
 func (e *endurance) moveNodeAway() { e.setRoundTrip(distantRoundTrip) }
 
-// encryptNode also gives a key to every node that is replaced later.
-func (e *endurance) encryptNode() {
+// encryptFirstNode converts the node whose resources must level off. Every node that is replaced
+// later gets a key too.
+func (e *endurance) encryptFirstNode() {
 	e.encrypting = true
-	e.replaceRunningNode()
+	first := e.primary.members[0]
+	first.Flags[slices.Index(first.Flags, "--init")] = "--join=" + e.primary.members[1].Listen
+	e.replace(first)
 }
 
 // rotateKey leaves only the new key for the node's next start, which fails if a file was missed.
 func (e *endurance) rotateKey() {
-	encrypted := slices.DeleteFunc(slices.Clone(e.primary.members), func(m *member) bool {
+	encrypted := slices.DeleteFunc(slices.Clone(e.primary.members[1:]), func(m *member) bool {
 		return m.key == storeKey{}
 	})
 	m := encrypted[e.random.IntN(len(encrypted))]

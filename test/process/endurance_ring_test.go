@@ -28,6 +28,8 @@ type ring struct {
 	prefix   string
 	maxSize  int
 	position atomic.Uint64 // of the watch
+	// scattered, if set, replaces the keys under the prefix. Those have no watch.
+	scattered [][]byte
 
 	mu    sync.Mutex
 	last  uint64 // the number of the newest write; they begin at 1
@@ -45,8 +47,21 @@ func newRing(prefix string, keys, maxSize int) *ring {
 	return &ring{prefix: prefix, maxSize: maxSize, slots: make([]ringSlot, keys)}
 }
 
+func newScatteredRing(keys [][]byte, maxSize int) *ring {
+	r := newRing("", len(keys), maxSize)
+	r.scattered = keys
+	return r
+}
+
+func (r *ring) watched() bool           { return r.scattered == nil }
 func (r *ring) index(number uint64) int { return int(number % uint64(len(r.slots))) }
-func (r *ring) key(index int) string    { return fmt.Sprintf("%s%06d", r.prefix, index) }
+
+func (r *ring) key(index int) string {
+	if r.scattered != nil {
+		return string(r.scattered[index])
+	}
+	return fmt.Sprintf("%s%06d", r.prefix, index)
+}
 
 // value returns the number of a write, and then incompressible bytes that depend on it.
 func (r *ring) value(number uint64) []byte {
@@ -92,14 +107,14 @@ func (r *ring) check(ctx context.Context, p protocol, index int) (uint64, error)
 		return 0, wrongData("%s has a damaged value of %d bytes", r.key(index), len(value))
 	case found != s.number && (s.acked || found != s.replaced):
 		return 0, wrongData("%s holds write %d after %+v", r.key(index), found, s)
-	case applied && s.events != 1, !applied && s.events != 0:
+	case r.watched() && applied && s.events != 1, !applied && s.events != 0:
 		return 0, wrongData("%s holds write %d, but the watch disagrees: %+v", r.key(index), found, s)
 	}
 	return found, nil
 }
 
 func (r *ring) step(ctx context.Context, p protocol) error {
-	for r.position.Load() == 0 {
+	for r.watched() && r.position.Load() == 0 {
 		if err := ctxtime.Sleep(ctx, 10*time.Millisecond); err != nil {
 			return fmt.Errorf("wait for the watch to start: %w", err)
 		}
@@ -210,5 +225,20 @@ func TestTheRingFindsEachKindOfWrongData(t *testing.T) {
 		if errors.Is(err, loadtest.ErrWrongData) != (name != "") {
 			t.Errorf("with the damage %q, the result is %v", name, err)
 		}
+	}
+}
+
+func TestAScatteredRingFindsALostOverwriteWithoutAWatch(t *testing.T) {
+	quick(t)
+	r := newScatteredRing([][]byte{[]byte("a"), []byte("z")}, 100)
+	s := &faultyStore{values: map[string][]byte{}}
+	for range 5 {
+		if err := r.step(t.Context(), s); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.values["z"] = r.value(3)
+	if err := r.verify(t.Context(), s); !errors.Is(err, loadtest.ErrWrongData) {
+		t.Errorf("the result is %v", err)
 	}
 }

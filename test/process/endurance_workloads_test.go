@@ -10,6 +10,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/loadtest"
 )
 
 // workload is what one tenant does again and again. Its functions return loadtest.ErrWrongData for
@@ -41,6 +42,8 @@ func newWorkloads() []workload {
 			verify: func(ctx context.Context, c *tenantClients) error { return r.verify(ctx, via(c)) },
 		}
 	}
+	// Each idle range gets a write every five minutes, and is unloaded in between.
+	idle := newScatteredRing(loadtest.SplitKeys(idlePrefix, idleRanges), smallValue)
 	box, lock := &outbox{}, &fencedLock{}
 	all := []workload{
 		rings("keys, Go client", "pay", viaNative, often, smallValue),
@@ -48,6 +51,9 @@ func newWorkloads() []workload {
 		rings("keys, etcd", "kube", viaEtcd, often, smallValue),
 		rings("keys, gRPC", "ads", viaGRPC, 2*often, smallValue),
 		rings(largeValueWorkload, "media", viaGRPC, rarely, largeValue),
+		{name: "keys in idle ranges", user: "ads", interval: time.Second,
+			step:   func(ctx context.Context, c *tenantClients) error { return idle.step(ctx, viaNative(c)) },
+			verify: func(ctx context.Context, c *tenantClients) error { return idle.verify(ctx, viaNative(c)) }},
 		{name: "TTLs, HTTP", user: "web", interval: time.Second / 2,
 			step: (&expiries{prefix: "web/ttl/", via: viaHTTP, grace: expirySlack}).step},
 		// As in etcd, a new leader gives every lease its full time again.
