@@ -208,7 +208,9 @@ func (s *Server) authAt(
 }
 
 func (s *Server) loadAuth(ctx context.Context, head []byte) (v *authView, err error) {
-	state, size, err := s.readAuth(ctx, head)
+	// This must not wait behind other reads, since keep-alives may depend on it. The cache makes it
+	// rare.
+	state, size, err := s.readAuth(ctx, head, kv.ShortQuery)
 	if err != nil {
 		return nil, err
 	}
@@ -217,11 +219,13 @@ func (s *Server) loadAuth(ctx context.Context, head []byte) (v *authView, err er
 	return v, nil
 }
 
-// readAuth reads the users and roles of a keyspace, and returns their encoded size.
-func (s *Server) readAuth(ctx context.Context, head []byte) (*rbac.State, int, error) {
+// readAuth reads the users and roles of a keyspace, and returns their encoded size. limit is
+// kv.ShortQuery, or 0 to be scheduled like a scan.
+func (s *Server) readAuth(
+	ctx context.Context, head []byte, limit uint32,
+) (*rbac.State, int, error) {
 	response := &wrapperspb.BytesValue{}
-	// The limit keeps the query from waiting behind scans, since keep-alives may depend on it.
-	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.AuthQuery(), Limit: kv.ShortQuery}
+	r := &kv.Request{Verb: kv.VerbAsk, Key: head, Value: keyspace.AuthQuery(), Limit: limit}
 	err := s.do(ctx, r, response)
 	state, err := rbac.DecodeQuery(response.Value, err)
 	return state, len(response.Value), err

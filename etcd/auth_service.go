@@ -198,7 +198,7 @@ func (s *Server) inspectAuth(
 	}
 	var state *rbac.State
 	if v == nil {
-		if state, _, err = s.readAuth(ctx, head); err != nil {
+		if state, _, err = s.readAuth(ctx, head, 0); err != nil {
 			return nil, nil, err
 		}
 		v = newAuthView(head, state, 0) // authentication may have been enabled meanwhile

@@ -149,7 +149,7 @@ type Interpreter interface {
 	// Lease returns the ID and TTL of a lease row. ok is false for any other row.
 	Lease(key, value []byte) (id uint64, seconds uint32, ok bool)
 	// PrecedesRenewal reports whether a query is of a kind that the renewal of a lease waits for.
-	// If such a query is short, it must be cheap, because it does not wait behind other reads.
+	// A short one does not wait behind other reads, so it must be cheap or rare.
 	PrecedesRenewal(query []byte) bool
 	// Expire returns the request that revokes a lease. Several of these run as a batch in which
 	// Scan does not see earlier writes, so none may scan rows that another writes. Its procedure
