@@ -32,17 +32,24 @@ func newWorkloads() []workload {
 	const often, rarely = 100 * time.Millisecond, 2 * time.Second
 	const smallValue, largeValue = 1 << 10, 1 << 20
 	// A key is overwritten after five minutes, in which at least one event begins.
-	rings := func(
-		name, user string, via func(*tenantClients) protocol, interval time.Duration, size int,
+	onRing := func(
+		name, user string, via func(*tenantClients) protocol, interval time.Duration, r *ring,
 	) workload {
-		r := newRing(user+"/ring/", int(5*time.Minute/interval), size)
 		return workload{
-			name: name, user: user, interval: interval, ring: r, via: via,
+			name: name, user: user, interval: interval, via: via,
 			step:   func(ctx context.Context, c *tenantClients) error { return r.step(ctx, via(c)) },
 			verify: func(ctx context.Context, c *tenantClients) error { return r.verify(ctx, via(c)) },
 		}
 	}
-	// Each idle range gets a write every five minutes, and is unloaded in between.
+	rings := func(
+		name, user string, via func(*tenantClients) protocol, interval time.Duration, size int,
+	) workload {
+		r := newRing(user+"/ring/", int(5*time.Minute/interval), size)
+		w := onRing(name, user, via, interval, r)
+		w.ring = r
+		return w
+	}
+	// The range of such a key is usually unloaded between two writes.
 	idle := newScatteredRing(loadtest.SplitKeys(idlePrefix, idleRanges), smallValue)
 	box, lock := &outbox{}, &fencedLock{}
 	all := []workload{
@@ -51,9 +58,7 @@ func newWorkloads() []workload {
 		rings("keys, etcd", "kube", viaEtcd, often, smallValue),
 		rings("keys, gRPC", "ads", viaGRPC, 2*often, smallValue),
 		rings(largeValueWorkload, "media", viaGRPC, rarely, largeValue),
-		{name: "keys in idle ranges", user: "ads", interval: time.Second,
-			step:   func(ctx context.Context, c *tenantClients) error { return idle.step(ctx, viaNative(c)) },
-			verify: func(ctx context.Context, c *tenantClients) error { return idle.verify(ctx, viaNative(c)) }},
+		onRing("keys in idle ranges", "ads", viaNative, time.Second, idle),
 		{name: "TTLs, HTTP", user: "web", interval: time.Second / 2,
 			step: (&expiries{prefix: "web/ttl/", via: viaHTTP, grace: expirySlack}).step},
 		// As in etcd, a new leader gives every lease its full time again.
