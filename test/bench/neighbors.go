@@ -121,8 +121,9 @@ func neighbors(b *bench, nodes int, nodeCores []int, all []neighbor) {
 		"neighbor", "its ops/s", "get p50", "get p99", "put p50", "put p99")
 	for row, r := range b.compareNeighbors([2]string{b.bin, other}, nodes, nodeCores, all) {
 		n, gets, puts := all[row], r.gets, r.puts
-		t.row(n.name, gets.medians(throughput), gets.medians(p50), gets.medians(p99),
-			puts.medians(p50), puts.medians(p99), fmt.Sprintf("%d / %d", r.failed[0], r.failed[1]),
+		t.row(n.name, gets.mediansAndRanges(throughput), gets.mediansAndRanges(p50),
+			gets.mediansAndRanges(p99), puts.mediansAndRanges(p50), puts.mediansAndRanges(p99),
+			fmt.Sprintf("%d / %d", r.failed[0], r.failed[1]),
 			fmt.Sprintf("%d / %d of %d", r.named[0], r.named[1], b.runs))
 		rate := "" // without a neighbor there is no rate to divide
 		if n.callers > 0 {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"math"
 	"slices"
 )
@@ -56,6 +57,14 @@ func (s series) median(name string) string {
 		return ""
 	}
 	return number(median(s[name]))
+}
+
+// medianAndRange is like median, and adds the lowest and highest value.
+func (s series) medianAndRange(name string) string {
+	if len(s[name]) < 2 {
+		return s.median(name)
+	}
+	return fmt.Sprintf("%s (%s to %s)", s.median(name), number(slices.Min(s[name])), number(slices.Max(s[name])))
 }
 
 // from returns the series without the first n values of each measurement.

@@ -37,8 +37,8 @@ func clusterLoads(b *bench) {
 			for range b.runs {
 				s.measure(m, load, b.duration, "--clients", fmt.Sprint(clients))
 			}
-			t.row(load, count(clients), m.median(throughput), m.median(p50), m.median(p99),
-				m.median(serverCPU), m.sum(failures))
+			t.row(load, count(clients), m.medianAndRange(throughput), m.medianAndRange(p50),
+				m.medianAndRange(p99), m.medianAndRange(serverCPU), m.sum(failures))
 		}
 	}
 }
@@ -59,6 +59,10 @@ func compare(pairs int, stores [2]*store, measure func(*store, series)) comparis
 }
 
 func (c comparison) medians(name string) string { return c[0].median(name) + " / " + c[1].median(name) }
+
+func (c comparison) mediansAndRanges(name string) string {
+	return c[0].medianAndRange(name) + " / " + c[1].medianAndRange(name)
+}
 
 func (c comparison) failures() string { return c[0].sum(failures) + " / " + c[1].sum(failures) }
 
@@ -244,7 +248,7 @@ func watchLatency(b *bench) {
 				m.add(o.Operation+p99, o.P99)
 			}
 		}
-		t.row(count(w.watchers), of, count(w.rate), m.median(p50),
-			m.median("event"+p50), m.median("event"+p99))
+		t.row(count(w.watchers), of, count(w.rate), m.medianAndRange(p50),
+			m.medianAndRange("event"+p50), m.medianAndRange("event"+p99))
 	}
 }
