@@ -330,3 +330,74 @@ func TestRevokedPermissionsEndImmediately(t *testing.T) {
 		t.Errorf("a user without permissions: %v", err)
 	}
 }
+
+// splitAt splits in key order, so later ranges have higher generations. It returns once the
+// placement driver knows all of them.
+func splitAt(t *testing.T, root *client.Client, keys ...string) {
+	t.Helper()
+	for _, key := range keys {
+		err := root.Admin(t.Context(), func(ctx context.Context, a adminpb.AdminClient) error {
+			_, err := a.SplitRange(ctx, &adminpb.SplitRangeRequest{Key: userKey(key)})
+			return err
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	eventually(t, "the driver to know the ranges", func(ctx context.Context) error {
+		return root.Admin(ctx, func(ctx context.Context, a adminpb.AdminClient) error {
+			list, err := a.ListRanges(ctx, &adminpb.ListRangesRequest{Start: userKey("")})
+			if n := len(list.GetRanges()); err == nil && n != len(keys)+1 {
+				return fmt.Errorf("it knows %d", n)
+			}
+			return err
+		})
+	})
+}
+
+func scanAll(ctx context.Context, c *client.Client, prefix string, opts ...client.ScanOption) error {
+	for _, err := range c.ScanPrefix(ctx, []byte(prefix), opts...) {
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// What a client has cached about forbidden keys must not keep it from their ranges later.
+func TestAnOpenClientCanUseANewPermissionAcrossRanges(t *testing.T) {
+	t.Parallel()
+	_, root, ann := secured(t, map[string]access.Permissions{"a/": access.Read})
+	splitAt(t, root, "b/1", "b/2", "x", "y", "z")
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	if _, err := ann.Get(ctx, []byte("z")); !errors.Is(err, client.ErrDenied) {
+		t.Fatalf("a forbidden key: %v", err)
+	}
+	changeAccess(t, root, granting("ann", "b/", access.Read))
+	if err := scanAll(ctx, ann, "b/"); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// The ranges that a client has cached must not keep it from learning that others are forbidden.
+func TestAnOpenClientIsDeniedKeysBesideItsCachedRanges(t *testing.T) {
+	t.Parallel()
+	r, root, ann := secured(t, map[string]access.Permissions{"a/": access.Read, "m/": access.Read})
+	splitAt(t, root, "c", "d", "m", "x")
+	reverse := r.user(t, client.WithCertificate(r.cfg.Certs, "ann"))
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	if err := errors.Join(scanAll(ctx, ann, "m/"), scanAll(ctx, reverse, "m/")); err != nil {
+		t.Fatal(err)
+	}
+	changeAccess(t, root, &adminpb.AccessChange{Name: "ann", What: &adminpb.AccessChange_Revoke{
+		Revoke: &metapb.AccessGrant{Prefix: []byte("m/"), Rights: uint32(access.Read)},
+	}})
+	if _, err := ann.Get(ctx, []byte("c/key")); !errors.Is(err, client.ErrDenied) {
+		t.Errorf("a get: %v", err)
+	}
+	if err := scanAll(ctx, reverse, "c/", client.Reverse()); !errors.Is(err, client.ErrDenied) {
+		t.Errorf("a reverse scan: %v", err)
+	}
+}

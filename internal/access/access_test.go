@@ -56,8 +56,9 @@ func TestSetMatchesItsGrants(t *testing.T) {
 			if got := s.Key(key); got != want {
 				t.Fatalf("%v: %q has %v, not %v", grants, key, got, want)
 			}
-			low, high := s.Gap(key, false)
-			if within := bytes.Compare(low, key) <= 0 && bytes.Compare(key, high) < 0; want == 0 && !within {
+			low, high, denied := s.Gap(key, false)
+			within := bytes.Compare(low, key) <= 0 && bytes.Compare(key, high) < 0
+			if denied != (want == 0) || within != denied {
 				t.Fatalf("%v: the gap of %q is %q to %q", grants, key, low, high)
 			}
 			if bytes.Compare(key, start) < 0 || bytes.Compare(key, end) >= 0 {

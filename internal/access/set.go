@@ -203,15 +203,18 @@ func (s *Set) DenialMessage(r Permissions, key []byte) string {
 }
 
 // Gap returns the span around an internal key in which the caller has no permissions. If reverse is
-// set, it returns the span just below the key.
-func (s *Set) Gap(key []byte, reverse bool) (start, end []byte) {
+// set, it returns the span just below the key. ok is false if the caller has a permission there.
+func (s *Set) Gap(key []byte, reverse bool) (start, end []byte, ok bool) {
 	start, end = []byte{kv.UserPrefix}, []byte{kv.EndPrefix}
 	for _, p := range s.spans {
-		if p.end <= string(key) && !(reverse && p.end == string(key)) {
+		switch {
+		case p.end <= string(key) && !(reverse && p.end == string(key)):
 			start = []byte(p.end)
-		} else if p.start > string(key) || reverse && p.start == string(key) {
-			return start, []byte(p.start)
+		case p.start > string(key) || reverse && p.start == string(key):
+			return start, []byte(p.start), true
+		default:
+			return nil, nil, false
 		}
 	}
-	return start, end
+	return start, end, true
 }

@@ -65,8 +65,7 @@ func clip(d *metapb.RangeDescriptor, perms *access.Set) (*metapb.RangeDescriptor
 }
 
 // redactLookup clips ranges to the keys that the caller may access. If no clipped range covers the
-// requested key, it adds a placeholder range for the inaccessible span. The client then sends its
-// request to a node and gets a permission error, instead of retrying the lookup forever.
+// requested key, it adds placeholders.
 func redactLookup(
 	r *adminpb.LookupReply, req *adminpb.LookupRequest, perms *access.Set,
 ) *adminpb.LookupReply {
@@ -80,8 +79,7 @@ func redactLookup(
 		if !ok {
 			continue
 		}
-		covered = covered || d.Holds(req.GetStart()) ||
-			req.GetReverse() && bytes.Equal(d.GetEnd(), req.GetStart())
+		covered = covered || routes(d, req)
 		out.Ranges = append(out.Ranges, &adminpb.RangeInfo{
 			Descriptor_: d, LeaderNode: info.GetLeaderNode(), Dormant: info.GetDormant(),
 		})
@@ -89,21 +87,62 @@ func redactLookup(
 	if covered || len(r.GetRanges()) == 0 {
 		return out
 	}
-	some := r.GetRanges()[0]
-	start, end := perms.Gap(req.GetStart(), req.GetReverse())
-	if bytes.Compare(req.GetStart(), []byte{kv.UserPrefix}) < 0 {
-		// for example, a scan of all sessions
-		start, end = req.GetStart(), append(bytes.Clone(req.GetStart()), 0)
-	}
-	out.Ranges = append([]*adminpb.RangeInfo{{
-		LeaderNode: some.GetLeaderNode(), Descriptor_: &metapb.RangeDescriptor{
-			// Use the real generation, or clients would prefer their cached descriptor.
-			RangeId: some.GetDescriptor_().GetRangeId(), Start: start, End: end,
-			Generation: some.GetDescriptor_().GetGeneration(),
-			Replicas:   some.GetDescriptor_().GetReplicas(),
-		},
-	}}, out.Ranges...)
+	out.Ranges = append(placeholders(req, perms, r.GetRanges()[0]), out.Ranges...)
 	return out
+}
+
+// routes reports whether a range has the requested key or, in reverse, the keys just below it.
+func routes(d *metapb.RangeDescriptor, req *adminpb.LookupRequest) bool {
+	key := req.GetStart()
+	if req.GetReverse() {
+		return bytes.Compare(d.GetStart(), key) < 0 && bytes.Compare(key, d.GetEnd()) <= 0
+	}
+	return d.Holds(key)
+}
+
+// placeholders returns ranges that route an inaccessible key to the nodes of some range. The client
+// then gets a permission error, instead of retrying the lookup forever. An accessible key gets
+// none: its range is missing because the placement driver does not know it yet.
+//
+// Their generation is 0, so that every real descriptor replaces them. A client would keep a higher
+// one in preference to the real ranges, and requests that span those ranges would fail for good.
+// A client therefore ignores a placeholder that overlaps a cached range, as after a permission was
+// revoked. The first one covers as few keys as possible for that case. The second covers the whole
+// inaccessible span and replaces the first, so that further keys need no lookup.
+func placeholders(
+	req *adminpb.LookupRequest, perms *access.Set, some *adminpb.RangeInfo,
+) []*adminpb.RangeInfo {
+	placeholder := func(start, end []byte) *adminpb.RangeInfo {
+		d := some.GetDescriptor_()
+		return &adminpb.RangeInfo{LeaderNode: some.GetLeaderNode(), Descriptor_: &metapb.RangeDescriptor{
+			RangeId: d.GetRangeId(), Start: start, End: end, Replicas: d.GetReplicas(),
+		}}
+	}
+	key := req.GetStart()
+	start, end := key, append(bytes.Clone(key), 0)
+	if req.GetReverse() {
+		start, end = closeBelow(key), key
+	}
+	if bytes.Compare(start, []byte{kv.UserPrefix}) < 0 { // for example, a scan of all sessions
+		return []*adminpb.RangeInfo{placeholder(start, end)}
+	}
+	from, to, ok := perms.Gap(key, req.GetReverse())
+	if !ok {
+		return nil
+	}
+	if bytes.Compare(start, from) < 0 {
+		start = from
+	}
+	return []*adminpb.RangeInfo{placeholder(start, end), placeholder(from, to)}
+}
+
+// closeBelow returns a short key that is just below key, unless key is empty.
+func closeBelow(key []byte) []byte {
+	last := len(key) - 1
+	if last < 0 || key[last] == 0 {
+		return key[:max(last, 0)]
+	}
+	return append(bytes.Clone(key[:last]), key[last]-1, 0xff)
 }
 
 // clipToSession clips a range to the session that key belongs to, if any. A session's ID must not
