@@ -362,3 +362,37 @@ func TestCompactionsAndAlarmsWorkWithALeaderThatLacksAuth(t *testing.T) {
 	do(t, other.AuthEnable, &pb.AuthEnableRequest{})
 	check(rpctypes.ErrGRPCUserEmpty)
 }
+
+// shortAuthReads counts the reads of all users that do not wait in their range's queue.
+type shortAuthReads struct {
+	Backend
+	count atomic.Int64
+}
+
+func (b *shortAuthReads) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
+	if r.IsShortQuery() && bytes.Equal(r.Value, keyspace.AuthQuery()) {
+		b.count.Add(1)
+	}
+	return b.Backend.Do(ctx, r)
+}
+
+// Those reads are served before others, for the sake of lease renewals, so they must stay rare.
+func TestListingUsersDoesNotOvertakeOtherReads(t *testing.T) {
+	t.Parallel()
+	m := newMemory()
+	s, backend := serve(t, m), &shortAuthReads{Backend: m}
+	s.cfg.Backend = backend
+	check := func(ctx context.Context, when string) {
+		must(s.UserList(ctx, &pb.AuthUserListRequest{}))(t) // fills the cache
+		before := backend.count.Load()
+		must(s.UserList(ctx, &pb.AuthUserListRequest{}))(t)
+		must(s.RoleGet(ctx, &pb.AuthRoleGetRequest{Role: "ann"}))(t)
+		if n := backend.count.Load() - before; n != 0 {
+			t.Errorf("%s authentication: %d such reads", when, n)
+		}
+	}
+	addUsers(t, s)
+	check(t.Context(), "without")
+	root, _ := enableAuth(t, s)
+	check(root, "with")
+}
