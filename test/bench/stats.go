@@ -64,7 +64,7 @@ func (s series) medianAndRange(name string) string {
 	if len(s[name]) < 2 {
 		return s.median(name)
 	}
-	return fmt.Sprintf("%s (%s to %s)", s.median(name), number(slices.Min(s[name])), number(slices.Max(s[name])))
+	return fmt.Sprintf("%s (%s–%s)", s.median(name), number(slices.Min(s[name])), number(slices.Max(s[name])))
 }
 
 // from returns the series without the first n values of each measurement.
