@@ -114,9 +114,12 @@ func placeholders(
 ) []*adminpb.RangeInfo {
 	placeholder := func(start, end []byte) *adminpb.RangeInfo {
 		d := some.GetDescriptor_()
-		return &adminpb.RangeInfo{LeaderNode: some.GetLeaderNode(), Descriptor_: &metapb.RangeDescriptor{
-			RangeId: d.GetRangeId(), Start: start, End: end, Replicas: d.GetReplicas(),
-		}}
+		return &adminpb.RangeInfo{
+			LeaderNode: some.GetLeaderNode(),
+			Descriptor_: &metapb.RangeDescriptor{
+				RangeId: d.GetRangeId(), Start: start, End: end, Replicas: d.GetReplicas(),
+			},
+		}
 	}
 	key := req.GetStart()
 	start, end := key, append(bytes.Clone(key), 0)

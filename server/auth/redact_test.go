@@ -24,7 +24,8 @@ func randomKey(r *rand.Rand) []byte {
 func randomPermissions(r *rand.Rand) *access.Set {
 	ann := &metapb.AccessEntry{Name: "ann"}
 	for range r.IntN(4) {
-		ann.Grants = append(ann.Grants, &metapb.AccessGrant{Prefix: randomKey(r)[1:], Rights: uint32(access.Read)})
+		grant := &metapb.AccessGrant{Prefix: randomKey(r)[1:], Rights: uint32(access.Read)}
+		ann.Grants = append(ann.Grants, grant)
 	}
 	var g access.Guard
 	g.Install(&metapb.AccessList{Version: 1, Entries: []*metapb.AccessEntry{ann}})
