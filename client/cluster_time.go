@@ -24,7 +24,7 @@ type clockReport struct {
 }
 
 // clusterClock returns a recent report on the cluster time, and updates the estimate of the
-// present. If no node provides one, as with release 0.3.0, it returns the last report or nil.
+// present. If no node provides one, it returns the last report or nil.
 func (c *Client) clusterClock(ctx context.Context) *adminpb.ShowClockReply {
 	var next clockReport
 	if last := c.clock.Load(); last != nil {

@@ -46,8 +46,7 @@ func ExpiresAt(t time.Time) CompareOption {
 }
 
 // KeepTTL makes a written value expire when the value that it replaces would have. If the key is
-// missing or has no expiry, the new value never expires. The key's leader must run release 0.4.0 or
-// later.
+// missing or has no expiry, the new value never expires.
 func KeepTTL() CompareOption { return func(o *kv.Op) { o.Lifetime = kv.Keep } }
 
 // PutWith is like [Client.Put], with options: a [TTL], a condition such as [IfAbsent], or both. If

@@ -14,8 +14,7 @@ import (
 // the sum, and makes a concurrent addition a conflict after all.
 //
 // If the value is not an integer or the sum overflows int64, the transaction fails with
-// [ErrInvalid]. The options are those of [Client.AddWith]. The counter's leader must run release
-// 0.4.0 or later.
+// [ErrInvalid]. The options are those of [Client.AddWith].
 //
 // A key that this transaction has attached to a session stays attached.
 //

@@ -173,7 +173,7 @@ func (s *retryState) failures() string {
 	}
 	if s.timeouts > 0 {
 		causes = append(causes, fmt.Sprintf(
-			"the commit timed out %d times (check the network, and upgrade any nodes on older releases)",
+			"the commit timed out %d times (check the network)",
 			s.timeouts))
 	}
 	if s.waitedFor != "" {

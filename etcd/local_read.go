@@ -102,10 +102,9 @@ type floor struct {
 type floorState struct {
 	revision  int64
 	timestamp hlc.Timestamp
-	covered   int64  // the keyspace had reached this revision at timestamp
-	complete  bool   // timestamp includes the writes from before the floor's creation
-	loading   bool   // loadLastWrite is in progress
-	rejected  uint64 // the last Replica.Term whose leader was too old for loadLastWrite
+	covered   int64 // the keyspace had reached this revision at timestamp
+	complete  bool  // timestamp includes the writes from before the floor's creation
+	loading   bool  // loadLastWrite is in progress
 
 	term      uint64        // Replica.Term before the last request that confirmed the floor
 	elected   hlc.Timestamp // from the leader's responses; see terms.observe
@@ -187,7 +186,7 @@ func (s *Server) doAtLeader(ctx context.Context, head []byte, r *kv.Request) (*k
 	before := f.load().revision
 	var loaded <-chan struct{}
 	if r.Verb == kv.VerbAsk {
-		loaded = s.loadLastWrite(head, f, replica.Term)
+		loaded = s.loadLastWrite(head, f)
 	}
 	resp, err := s.cfg.Backend.Do(ctx, r)
 	if err != nil || resp.Code != kv.CodeOK || r.Verb == kv.VerbKeepAlive {
@@ -232,12 +231,10 @@ func (s *Server) doAtLeader(ctx context.Context, head []byte, r *kv.Request) (*k
 // attempt has ended. It returns nil if there is nothing to begin.
 //
 // The read timestamp of any other query would not do, because an idle replica never reaches it.
-// If the leader is too old for this query, it serves all reads until this node writes. It cannot be
-// upgraded within a term, so it gets the query only once.
-func (s *Server) loadLastWrite(head []byte, f *floor, term uint64) <-chan struct{} {
+func (s *Server) loadLastWrite(head []byte, f *floor) <-chan struct{} {
 	var done chan struct{}
 	f.update(func(state *floorState) {
-		if !state.complete && !state.loading && state.rejected != term {
+		if !state.complete && !state.loading {
 			state.loading, done = true, make(chan struct{})
 		}
 	})
@@ -256,9 +253,6 @@ func (s *Server) loadLastWrite(head []byte, f *floor, term uint64) <-chan struct
 		f.update(func(state *floorState) {
 			state.timestamp = max(state.timestamp, hlc.Timestamp(at.Value))
 			state.loading, state.complete = false, state.complete || ok
-			if err == nil && resp.Code == kv.CodeInvalid {
-				state.rejected = term
-			}
 		})
 	})
 	return done

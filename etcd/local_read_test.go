@@ -36,9 +36,6 @@ type follower struct {
 	cutOff       atomic.Bool
 	delay        func(*kv.Request) time.Duration
 
-	old      atomic.Bool // the leader runs 0.6.0
-	rejected atomic.Int64
-
 	counting       sync.Mutex
 	inFlight, peak int
 }
@@ -82,10 +79,6 @@ func (f *follower) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) 
 	}
 	select {
 	case <-arrives:
-		if f.old.Load() && bytes.Equal(r.Value, keyspace.LastWriteQuery()) {
-			f.rejected.Add(1)
-			return &kv.Response{Code: kv.CodeInvalid, Message: "unknown query kind"}, nil
-		}
 		return f.memory.Do(ctx, r)
 	case <-ctx.Done():
 		return nil, ctx.Err()
@@ -404,23 +397,5 @@ func TestTheFloorFallsWhenAMigrationLowersTheRevision(t *testing.T) {
 		}
 		f.catchUp()
 		f.takes(0, "a read of a current replica", func() { serializableGet(t, s) })
-	})
-}
-
-func TestALeaderThatRejectsTheLastWriteQueryGetsItOncePerTerm(t *testing.T) {
-	t.Parallel()
-	withFollower(t, func(t *testing.T, f *follower, s *Server) {
-		f.catchUp()
-		f.old.Store(true)
-		for range 10 {
-			f.takes(1, "a read from an old leader", func() { serializableGet(t, s) })
-		}
-		if n := f.rejected.Load(); n != 1 {
-			t.Errorf("the leader rejected %d queries, want 1", n)
-		}
-		f.old.Store(false)
-		f.term.Add(1)
-		serializableGet(t, s)
-		f.takes(0, "a read after the leader's upgrade", func() { serializableGet(t, s) })
 	})
 }

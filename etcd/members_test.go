@@ -40,7 +40,6 @@ func TestMemberAddressesWorkForTheCaller(t *testing.T) {
 		{"one machine, remote caller", "", "box:2389", oneMachine, "box:2379 box:2389"},
 		{"loopback of another machine", "", "a:2379", pair("a", "a:2379", "b", "127.0.0.1:2379"), "a:2379 "},
 		{"ports of a keyspace", "orders", "a:2380", ownPorts, "a:2380 b:2390 "},
-		{"ports of an older release", "orders", "x:2380", explicit, "x:2380 y:2380"},
 	} {
 		s := New(Config{Self: 1, Keyspace: c.keyspace})
 		if got := strings.Join(s.clientAddresses(c.authority, c.members), " "); got != c.want {

@@ -144,14 +144,9 @@ func (in Inspector) query(ctx context.Context, query []byte, into proto.Message,
 }
 
 // scan is like query, for a query that needs a guard if the keyspace has authentication enabled.
-// Leaders of earlier releases reject guards, so one is added only when it is needed.
 func (in Inspector) scan(ctx context.Context, m, into proto.Message) error {
-	query := keyspace.Encode(m)
-	err := in.query(ctx, query, into, false)
-	if errors.Is(err, keyspace.ErrAuthChanged) {
-		return in.query(ctx, (&keyspace.Guard{Digest: keyspace.Unchecked}).Wrap(query), into, false)
-	}
-	return err
+	guard := &keyspace.Guard{Digest: keyspace.Unchecked}
+	return in.query(ctx, guard.Wrap(keyspace.Encode(m)), into, false)
 }
 
 // State reads only the keyspace's head row.

@@ -120,18 +120,14 @@ func TestTxnReadsAreBoundedByResponseLimit(t *testing.T) {
 	}
 }
 
-// leaderOf is a backend that records verbs. It can simulate an older leader, which cannot run
-// transactions as queries.
+// leaderOf is a backend that records verbs.
 type leaderOf struct {
 	*memory
-	old   bool
 	verbs []kv.Verb
 }
 
 func (l *leaderOf) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) {
-	if l.verbs = append(l.verbs, r.Verb); l.old && r.Verb == kv.VerbAsk {
-		return &kv.Response{Code: kv.CodeInvalid, Message: "upgrade this node"}, nil
-	}
+	l.verbs = append(l.verbs, r.Verb)
 	return l.memory.Do(ctx, r)
 }
 
@@ -139,19 +135,17 @@ func (l *leaderOf) Do(ctx context.Context, r *kv.Request) (*kv.Response, error) 
 // and block all writes to its keyspace.
 func TestReadOnlyScanTxnRunsAsQuery(t *testing.T) {
 	t.Parallel()
-	for old, want := range map[bool][]kv.Verb{false: {kv.VerbAsk}, true: {kv.VerbAsk, kv.VerbRun}} {
-		l := &leaderOf{memory: newMemory(), old: old}
-		s := New(Config{Backend: l, Self: 7})
-		last := put(t, s, "k")
-		l.verbs = nil
-		resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(everyKey())}})
-		if err != nil || resp.Header.Revision != last || resp.Header.MemberId != 7 ||
-			len(resp.Responses[0].GetResponseRange().Kvs) != 1 {
-			t.Fatal(resp, err)
-		}
-		if fmt.Sprint(l.verbs) != fmt.Sprint(want) {
-			t.Errorf("old leader %v: %v, want %v", old, l.verbs, want)
-		}
+	l := &leaderOf{memory: newMemory()}
+	s := New(Config{Backend: l, Self: 7})
+	last := put(t, s, "k")
+	l.verbs = nil
+	resp, err := s.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{rangeOp(everyKey())}})
+	if err != nil || resp.Header.Revision != last || resp.Header.MemberId != 7 ||
+		len(resp.Responses[0].GetResponseRange().Kvs) != 1 {
+		t.Fatal(resp, err)
+	}
+	if len(l.verbs) != 1 || l.verbs[0] != kv.VerbAsk {
+		t.Errorf("it ran as %v", l.verbs)
 	}
 }
 

@@ -72,17 +72,12 @@ func (s *Server) queryPrevious(
 	ctx context.Context, head []byte, events []*mvccpb.Event,
 ) ([]*mvccpb.Event, error) {
 	ask, resp := &pb.WatchResponse{Fragment: true}, &pb.WatchResponse{}
-	// limit the revisions per query here, because an older leader does not
-	revisions, last, size := 0, int64(0), 0
+	size := 0
 	for _, e := range events {
 		if !lacksPrevious(e) {
 			continue
 		}
-		if e.Kv.ModRevision != last {
-			revisions, last = revisions+1, e.Kv.ModRevision
-		}
-		if len(ask.Events) == maxKeysPerQuery || revisions > keyspace.MaxLocated ||
-			size >= maxKeyBytesPerQuery {
+		if len(ask.Events) == maxKeysPerQuery || size >= maxKeyBytesPerQuery {
 			break
 		}
 		size += len(e.Kv.Key)

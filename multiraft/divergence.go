@@ -25,12 +25,11 @@ import (
 // leader's log may have grown past it. Both sides check:
 //
 //   - The leader checks every response, which carries the follower's commit index and that entry's
-//     term (Group.emit). The terms of truncated entries come from store.TermStarts. Older binaries
-//     do not send the term. For them the index suffices until the new leader has sent them a higher
-//     one, because they cannot know of more committed entries than the leader had when it was
-//     elected (Group.inherited).
-//   - A follower checks every append and snapshot that starts or ends within its committed prefix,
-//     because its leader may run an older binary.
+//     term (Group.emit). The terms of truncated entries come from store.TermStarts. A follower that
+//     is installing a snapshot sends no term. The index then suffices until the new leader has sent
+//     a higher one, because a follower cannot know of more committed entries than the leader had
+//     when it was elected (Group.inherited).
+//   - A follower checks every append and snapshot that starts or ends within its committed prefix.
 //
 // Messages from earlier terms prove nothing and are not checked. A replica that finds a
 // contradiction halts and notifies its node, which persists the evidence and spreads it to the
@@ -116,8 +115,8 @@ func (g *Group) lacksFollowerCommit(from ids.NodeID, m *raftpb.Message) bool {
 		index, term = m.GetIndex(), 0 // the follower acknowledged an index past the end of this log
 	}
 	if term > uint64(g.status.Term) {
-		// The response is for this term, but was sent after a later term began (older binaries do
-		// not suppress it; see Group.staleResponse). It proves nothing about this log.
+		// The response is for this term, but was sent after a later term began (see
+		// Group.staleResponse). It proves nothing about this log.
 		return false
 	}
 	own := uint64(0)
@@ -181,7 +180,7 @@ func (g *Group) withholdRemoval(from ids.NodeID, sender ids.ReplicaID, claim com
 		return true // possibly because of this very divergence
 	}
 	index, term := claim.index, claim.term
-	if term == 0 { // older binaries do not send the term
+	if term == 0 { // the sender does not know it; see committedTerm
 		return false
 	}
 	if index > uint64(g.applied) {

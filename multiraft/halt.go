@@ -95,8 +95,7 @@ func (g *Group) repeatHalted(n ids.NodeID) (notified bool) {
 // pingRemovedHalted prompts a removed, halted replica to announce itself again, so that it can be
 // notified of its removal. Other replicas send a removal query when they stop receiving messages
 // (removal.go), but a halted one does not, and would keep its data until its node restarts. Every
-// replica that applies the removal sends this prompt, so that at least one succeeds. Binaries from
-// the first release respond only to leaders.
+// replica that applies the removal sends this prompt, so that at least one succeeds.
 func (g *Group) pingRemovedHalted(p *peer) {
 	switch {
 	case !p.halted || p.learned || p.node == 0:

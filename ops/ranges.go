@@ -161,7 +161,7 @@ func ListPages(
 }
 
 // SearchRanges searches all ranges, and returns the first matches and the tally. list returns the
-// page that begins at a request's start. It may ignore the search, as older drivers do.
+// page that begins at a request's start. It may ignore the search.
 func SearchRanges(
 	query *adminpb.RangeSearch,
 	list func(*adminpb.ListRangesRequest) (*adminpb.ListRangesReply, error),

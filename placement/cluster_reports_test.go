@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"testing"
 	"time"
 
@@ -265,7 +266,7 @@ func TestOldestReadTimestampIsHeld(t *testing.T) {
 	l := newLab(t, 1, 3)
 	say := func(id int, held uint64) {
 		n := l.c.nodes[l.c.order[id]]
-		l.c.recordReport(n, &metapb.NodeReport{Node: n.desc, HeldInstant: held,
+		l.c.recordReport(n, &metapb.NodeReport{Node: n.desc, Holds: []*metapb.ScanHold{{Timestamp: held}},
 			UptimeSeconds: l.c.now.Seconds()})
 	}
 	want := func(held hlc.Timestamp, after time.Duration) {
@@ -274,7 +275,12 @@ func TestOldestReadTimestampIsHeld(t *testing.T) {
 		for _, n := range l.c.nodes {
 			l.c.updatePhase(n)
 		}
-		if got := hlc.Timestamp(metapb.OldestScanHold(l.c.scanHolds())); got != held {
+		var got hlc.Timestamp
+		for _, h := range l.c.scanHolds() {
+			at := hlc.Timestamp(h.GetTimestamp())
+			got = min(cmp.Or(got, at), at)
+		}
+		if got != held {
 			t.Errorf("held timestamp is %d, want %d", got, held)
 		}
 	}

@@ -54,11 +54,10 @@ const (
 	repairSafe       = repairpb.Decision_DECISION_SAFE
 	repairGranted    = repairpb.Decision_DECISION_GRANTED
 
-	storeUnknown     = repairpb.StoreState_STORE_STATE_UNKNOWN
-	storeVerifying   = repairpb.StoreState_STORE_STATE_VERIFYING
-	storeIntact      = repairpb.StoreState_STORE_STATE_INTACT
-	storeDamaged     = repairpb.StoreState_STORE_STATE_DAMAGED
-	storeUnsupported = repairpb.StoreState_STORE_STATE_UNSUPPORTED
+	storeUnknown   = repairpb.StoreState_STORE_STATE_UNKNOWN
+	storeVerifying = repairpb.StoreState_STORE_STATE_VERIFYING
+	storeIntact    = repairpb.StoreState_STORE_STATE_INTACT
+	storeDamaged   = repairpb.StoreState_STORE_STATE_DAMAGED
 )
 
 func decide(d repairpb.Decision, format string, args ...any) *repairpb.ReplaceReply {
@@ -171,11 +170,8 @@ func (d *Driver) assessRepair(n *node, stores StoreStates) *repairpb.ReplaceRepl
 		}
 	}
 	for _, id := range c.order {
-		switch other := c.nodes[id]; {
-		case other.awaitsReplacement():
+		if other := c.nodes[id]; other.awaitsReplacement() {
 			consider(decide(repairUnsafe, "another repair is running: %v is being replaced, and still has %d replicas", id, other.holds.Len()))
-		case other != n && stores[id] == storeUnsupported:
-			consider(decide(repairImpossible, "%v runs a release without self-repair: upgrade it", id))
 		}
 	}
 	switch {

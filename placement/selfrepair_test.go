@@ -91,9 +91,6 @@ func TestASelfRepairIsRefusedUnlessEveryRangeIsSafe(t *testing.T) {
 		"a node is still verifying": {
 			func(r request) { r.stores[2] = storeVerifying }, repairPending, "n2 is being verified",
 		},
-		"a node runs an older release": {
-			func(r request) { r.stores[2] = storeUnsupported }, repairImpossible, "n2 runs a release without",
-		},
 		"the driver lacks reports": {
 			func(r request) { r.moveDriver(2) }, repairPending, "not all nodes have reported",
 		},

@@ -165,8 +165,6 @@ func (t *Table) writeRecovered(
 		return nil, err
 	}
 	d := proto.CloneOf(s.desc)
-	// The mark needs no cluster version. Older nodes ignore it, and the first split that acts on it
-	// raises the version.
 	markRecovered(d)
 	if phaseOf(d) == phaseIntended {
 		// The state of the right half is unknown, so abort the merge and let it continue alone.

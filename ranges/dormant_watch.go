@@ -102,10 +102,10 @@ func (w *Watch) dormantPosition(f *dormant.Follower, now hlc.Timestamp) hlc.Time
 }
 
 // keepsLoaded reports whether the buffer has a watch that must not be ended for the sake of memory:
-// one that is still reading, or whose client cannot follow dormant ranges.
+// one that is still reading.
 func (t *changeBuffer) keepsLoaded() (keeps bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.watches.All(func(w *Watch) { keeps = keeps || !w.idle || !w.followsDormant })
+	t.watches.All(func(w *Watch) { keeps = keeps || !w.idle })
 	return keeps || len(t.applied)+len(t.open) > 0
 }

@@ -22,6 +22,8 @@ import (
 // world is a single-goroutine cluster of real stores and hosts. Messages, disk syncs and jobs run
 // only when the test steps them.
 type world struct {
+	noDriver bool // a node that starts gets no checkpoint of the backups
+
 	crowdedGroups int // multiraft.Config.CrowdedGroups, for nodes that start later
 
 	t      testing.TB
@@ -190,6 +192,9 @@ func (n *node) open(create bool) {
 	}
 	n.table, err = New(cfg)
 	must(t, err)
+	if !n.w.noDriver {
+		n.table.ProtectBackups(0) // as the driver's first reply does
+	}
 	n.table.lease = func(
 		r *Replica, term ids.Term, ts hlc.Timestamp,
 	) multiraft.LeaseState {

@@ -186,7 +186,7 @@ func routeKey(req *kv.Request) []byte {
 // validate refuses requests that are invalid regardless of the range's state.
 func (t *Table) validate(req *kv.Request) *kv.Response {
 	if !req.Verb.Known() {
-		return &kv.Response{Code: kv.CodeUnknownVerb, Message: "unknown verb"}
+		return &kv.Response{Code: kv.CodeUnknownVerb, Message: "unknown verb or field: use a client of the node's release, or of the previous one"}
 	}
 	return t.verbs[req.Verb].check(t, req)
 }

@@ -109,7 +109,6 @@ func TestContendedKeysAreNotLocked(t *testing.T) {
 		waits   waits
 		reads   []kv.Check
 		phantom bool // a key appears in the scanned span
-		old     bool // the node refuses a commit request with a span
 		locked  string
 	}{
 		"puts":                  {locked: "bx"},
@@ -119,7 +118,6 @@ func TestContendedKeysAreNotLocked(t *testing.T) {
 		"scan":                  {add: true, reads: scan, locked: "b"},
 		"phantom":               {add: true, reads: scan, phantom: true, locked: "b"},
 		"scan elsewhere":        {add: true, reads: scan, waits: waits{"b": 9}, locked: "bx"},
-		"scan on 0.4.0":         {add: true, reads: scan, old: true, locked: "bx"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, locked, want := newStaging(t), "", kv.CodeOK
@@ -136,8 +134,6 @@ func TestContendedKeysAreNotLocked(t *testing.T) {
 			c.delay = func(r *kv.Request) bool {
 				if r.Verb == kv.VerbLock {
 					locked += string(r.Ops[0].Key[1:])
-				} else if r.Verb == kv.VerbCommit && test.old {
-					r.Identity = kv.Identity{} // makes it invalid
 				}
 				return false
 			}

@@ -25,9 +25,8 @@ type Watch struct {
 	previous   []byte // prefix of the keys for which to include previous values, or empty
 	wake       func()
 	backup     bool // exempt from the mode
-	// followsDormant is set if the client accepts a watch on dormant ranges (dormant_watch.go).
-	followsDormant bool
-	follower       atomic.Pointer[dormant.Follower] // set for such a watch, which has no buffer
+	// follower is set for a watch on dormant ranges (dormant_watch.go), which has no buffer.
+	follower atomic.Pointer[dormant.Follower]
 
 	buffer  atomic.Pointer[changeBuffer] // nil until the Raft worker attaches the watch
 	refusal atomic.Pointer[kv.Response]
@@ -48,7 +47,7 @@ type Watch struct {
 func (t *Table) Watch(req *kv.Request, wake func()) *Watch {
 	w := &Watch{
 		table: t, start: req.Key, end: req.End, previous: req.Value, at: req.Timestamp, wake: wake,
-		backup: req.Flags&kv.FlagBackup != 0, followsDormant: req.Flags&kv.FlagDormant != 0,
+		backup: req.Flags&kv.FlagBackup != 0,
 	}
 	if canary.On(canary.WatchResumesHigh) {
 		w.at++
@@ -69,19 +68,12 @@ func (t *Table) Watch(req *kv.Request, wake func()) *Watch {
 
 func (t *Table) routeWatch(w *Watch) {
 	r, e := t.peek(w.start, false)
-	var refusal *kv.Response
 	switch {
-	case e != nil && w.followsDormant:
-		t.cfg.Scan(func() { t.watchDormant(w) })
-		return
 	case e != nil:
-		r, refusal = t.loadForRequest(e)
+		t.cfg.Scan(func() { t.watchDormant(w) })
 	case r == nil:
-		refusal = t.wrongRange(w.start, w.end)
-	}
-	if r == nil {
-		w.refuse(refusal)
-	} else if !r.awaitLeader(func() { t.routeWatch(w) }) {
+		w.refuse(t.wrongRange(w.start, w.end))
+	case !r.awaitLeader(func() { t.routeWatch(w) }):
 		if err := r.enqueue(multiraft.TaskFunc(func() { r.attach(w) }), 0); err != nil {
 			w.refuse(r.enqueueError(err))
 		}
@@ -152,7 +144,7 @@ func (r *Replica) redirectWatch(w *Watch) *kv.Response {
 	if s := r.state.Load(); !s.destroyed && s.desc.HoldsSpan(w.start, w.end) {
 		return r.notLeader(false)
 	}
-	if _, e := r.table.peek(w.start, false); e != nil && w.followsDormant {
+	if _, e := r.table.peek(w.start, false); e != nil {
 		return &kv.Response{Code: kv.CodeUnavailable} // it has gone to sleep; the route still holds
 	}
 	return r.table.wrongRange(w.start, w.end)

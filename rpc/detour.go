@@ -27,8 +27,8 @@ import (
 //
 // Correctness does not depend on delivery, because Raft retransmits. Frames may be lost but are
 // never reordered. A relay forwards frames unchanged: the original sender sets the timestamp and
-// checksum. Older binaries drop probes, so no detour opens to or from them. Detours also do not
-// open between nodes at different cluster versions, because versions propagate only on streams.
+// checksum. Detours do not open between nodes at different cluster versions, because versions
+// propagate only on streams.
 //
 // Only the hello on a stream proves that the peer's disk was not rolled back. A node therefore
 // ignores detour traffic from a process that has not completed a stream handshake; otherwise it

@@ -34,7 +34,7 @@ const (
 	kindStatus    kind = 7  // snapshotStatus byte, followed by a reason
 	kindRequest   kind = 8  // support request
 	kindGrant     kind = 9  // support grant
-	kindFullness  kind = 10 // sender's disk fullness; older nodes drop it
+	kindFullness  kind = 10 // sender's disk fullness
 	kindProbe     kind = 11 // detour probe; see detour.go
 	kindFragment  kind = 12 // fragment of a kindMessages frame on a detour
 	kindForward   kind = 13 // datagram to relay on a detour

@@ -64,7 +64,7 @@ func (h Handshake) record(peer ids.NodeID, hello *metapb.Hello) error {
 }
 
 // CheckRollback returns an error if a peer's start positions show that its disk was rolled back. A
-// peer that runs an older binary sends none, and passes.
+// datagram has none, and passes.
 func CheckRollback(s *store.Store, peer ids.NodeID, starts []*metapb.Beginning) error {
 	if canary.On(canary.HandshakeIgnoresRollback) {
 		return nil

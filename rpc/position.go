@@ -12,11 +12,11 @@ import (
 )
 
 // A node reports its store position (store.Position) to its peers, so that they can detect a disk
-// rollback. The position is the payload of the keep-alives on inbound streams; older binaries
-// ignore it. It is sent every PositionInterval under load and once a second otherwise, and the
-// receiver persists it within another PositionInterval. A rollback therefore goes undetected only
-// if it loses at most the writes of the last two intervals, and the leader to which the node
-// acknowledged those writes is also lost.
+// rollback. The position is the payload of the keep-alives on inbound streams. It is sent every
+// PositionInterval under load and once a second otherwise, and the receiver persists it within
+// another PositionInterval. A rollback therefore goes undetected only if it loses at most the
+// writes of the last two intervals, and the leader to which the node acknowledged those writes is
+// also lost.
 
 // PositionInterval is the minimum time between two position reports.
 const PositionInterval = 25 * time.Millisecond

@@ -295,6 +295,6 @@ func (k *clockKeeper) timeReply(r *adminpb.TimeRequest) (*adminpb.TimeReply, err
 		ClusterId: k.cluster, NodeId: uint64(k.self), WallMillis: t.Wall, Settled: t.Synchronized,
 		Guessed: t.Guessed, SystemMillis: t.System, FloorMillis: t.Floor, SteppedMillis: t.Stepped,
 		SkippedMillis: t.Skipped, SkewedSinceMillis: t.SkewedSince, DoubtMillis: t.Doubts,
-		Nonce: k.s.store.Identity().Record().Nonce,
+		Nonce: k.s.store.Identity().Record().Nonce, NewestVersion: uint64(k.s.cfg.Newest),
 	}, nil
 }

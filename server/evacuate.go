@@ -12,9 +12,9 @@ import (
 )
 
 // The placement driver moves leaders off a node whose alarm requires it, which is enough for a slow
-// node. A node that cannot serve must not wait for the driver, which may be paused, may run an
-// older release, or may depend on a range that this node leads. So it transfers its leaders itself,
-// as in a graceful stop, and again whenever it wins an election.
+// node. A node that cannot serve must not wait for the driver, which may be paused, or may depend
+// on a range that this node leads. So it transfers its leaders itself, as in a graceful stop, and
+// again whenever it wins an election.
 
 const (
 	// evacuateEvery is how often the node checks for such an alarm.

@@ -51,7 +51,7 @@ func (s *Server) join(ctx context.Context) (*bootInfo, error) {
 	for {
 		r, err := s.trySeeds(ctx)
 		if err != nil || r.reply != nil {
-			return s.joined(r.reply, err)
+			return s.joined(ctx, r.reply, err)
 		}
 		s.notice.print("waiting: this node has not joined a cluster yet; tried " + strings.Join(r.tried, ", "))
 		ctxtime.Sleep(ctx, joinEvery)
@@ -164,7 +164,6 @@ func (s *Server) checkDuplicate(ctx context.Context, m *bootInfo) error {
 				s.cfg.Logger.Info("waiting for the process at this node's former address", "address", addr)
 				r, err = s.checkCluster(ctx, addr, m.cluster, busyOriginalTimeout)
 			}
-			// An older release sends no nonce, so its reply always counts as another process.
 			twins[i] = err == nil && r.GetClusterId() == m.cluster &&
 				r.GetNodeId() == uint64(self.Node) && r.GetNonce() != self.Nonce
 		})

@@ -80,7 +80,7 @@ func (s *Server) startPositions() []*metapb.Beginning { return rpc.StartPosition
 // checkRollback returns an error if the store positions at which a peer's incarnations started
 // reveal a disk rollback. The stream handshake performs the same check. A rolled-back process keeps
 // running until it learns of the rejection, and meanwhile must not change the real node's address
-// or raise its incarnation. An older binary sends no positions and is trusted.
+// or raise its incarnation.
 func (s *Server) checkRollback(peer ids.NodeID, starts []*metapb.Beginning) error {
 	return rpc.CheckRollback(s.store, peer, starts)
 }

@@ -35,6 +35,11 @@ func (e repairApproved) Error() string { return "stopped to repair the store: " 
 // self-repair, and whenever Run returns ErrStartAgain.
 func Serve(ctx context.Context, cfg Config) error {
 	cfg = cfg.WithDefaults()
+	if err := checkUpgrade(ctx, cfg); ctx.Err() != nil {
+		return nil // stopped while waiting
+	} else if err != nil {
+		return err
+	}
 	for {
 		s, err := New(cfg)
 		if err == nil {

@@ -157,7 +157,7 @@ func alarmForSlowDisk(own, others time.Duration) alarm.Alarm {
 }
 
 // peerSyncTimes asks a random sample of the other nodes for their sync times. Nodes that have just
-// started, and those of older releases, report none.
+// started report none.
 func (n *node) peerSyncTimes(ctx context.Context) (times []time.Duration) {
 	peers := n.registry.Peers()
 	rand.Shuffle(len(peers), func(i, j int) { peers[i], peers[j] = peers[j], peers[i] })

@@ -68,8 +68,7 @@ func (n *node) LocalStatus(withSupport bool) *adminpb.StatusReply {
 	return reply
 }
 
-// addAlarms adds this node's alarms to its local status. Problems are also listed as text, because
-// older nodes and tools read only the text.
+// addAlarms adds this node's alarms to its local status. Problems are also listed as findings.
 func (s *Server) addAlarms(reply *adminpb.StatusReply) {
 	self := reply.GetNodes()[0]
 	for _, a := range s.alarms.Active() {

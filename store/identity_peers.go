@@ -430,8 +430,6 @@ func (id *Identity) PeerPosition(n ids.NodeID) (IncarnationStart, error) {
 //   - An incarnation of the peer started below a position that this node saw earlier.
 //   - The peer reports a different nonce for the incarnation in which this node saw that position.
 //     Its store is then an old copy that was restarted often enough to overtake the original.
-//
-// Peers that run an older binary do not report starting positions.
 func (id *Identity) CheckIncarnationStarts(n ids.NodeID, starts []IncarnationStart) error {
 	known, err := id.PeerPosition(n)
 	if err != nil {

@@ -2,9 +2,7 @@ package store
 
 import (
 	"cmp"
-	"encoding/binary"
 	"errors"
-	"fmt"
 	"math"
 	"path/filepath"
 	"slices"
@@ -15,7 +13,6 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
-	"github.com/flotilla-kv/flotilla/store/keys"
 	"github.com/flotilla-kv/flotilla/store/wal"
 )
 
@@ -150,21 +147,4 @@ func (in *Inspection) Entries(
 		}
 	}
 	return nil
-}
-
-// legacyEntries implements Entries for the first release's layout.
-func (in *Inspection) legacyEntries(
-	id ids.RangeID, from uint64, visit func(*raftpb.Entry) error,
-) error {
-	log := keys.LogSpan(id)
-	span := Span{binary.BigEndian.AppendUint64(rawKey(log.Lo), from), rawKey(log.Hi)}
-	_, err := in.scan(span, true, func(key, value []byte) error {
-		index, _ := keys.DecodeLog(key)
-		e, err := decodeEntry(uint64(index), value)
-		if err != nil {
-			return fmt.Errorf("%v: entry %d: %w", id, index, err)
-		}
-		return visit(e)
-	})
-	return err
 }

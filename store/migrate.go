@@ -166,9 +166,9 @@ func (s *Store) eachOldLog(f func(ids.RangeID, []*raftpb.Entry) error) (err erro
 		}
 		var portion []*raftpb.Entry
 		size := 0
-		sp := keys.LogSpan(r)
+		sp := legacyLogSpan(r)
 		for ok = it.SeekGE(sp.Lo); ok && string(it.Key()) < string(sp.Hi); ok = it.Next() {
-			decoded, isLog := keys.DecodeLog(it.Key())
+			decoded, isLog := decodeLegacyLogKey(it.Key())
 			index := uint64(decoded)
 			v, err := it.ValueAndErr()
 			if err != nil {
@@ -255,7 +255,7 @@ func (s *Store) deleteOldEntries() error {
 	b := s.NewBatch()
 	defer b.Close()
 	for _, r := range ranges {
-		if err := s.clear(b, keys.LogSpan(r)); err != nil {
+		if err := s.clear(b, legacyLogSpan(r)); err != nil {
 			return err
 		}
 		if b.Len() > migrateBytes {
@@ -269,5 +269,37 @@ func (s *Store) deleteOldEntries() error {
 		return err
 	}
 	_, err = s.commit(b)
+	return err
+}
+
+// legacyLogSpan returns the span in which the first release stored a range's log entries.
+func legacyLogSpan(r ids.RangeID) keys.Span {
+	return keys.Span{Lo: keys.Range(r, keys.RangeLegacyLog), Hi: keys.Range(r, keys.RangeLegacyLog+1)}
+}
+
+// decodeLegacyLogKey returns the index in the key of such an entry.
+func decodeLegacyLogKey(k []byte) (index ids.Index, ok bool) {
+	const indexAt, keyLen = 10, 19 // the index follows the range ID, and precedes the sentinel
+	if _, sub, ok := keys.DecodeRange(k); !ok || sub != keys.RangeLegacyLog ||
+		len(k) != keyLen || k[keyLen-1] != 0 {
+		return 0, false
+	}
+	return ids.Index(binary.BigEndian.Uint64(k[indexAt:])), true
+}
+
+// legacyEntries implements Entries for the first release's layout.
+func (in *Inspection) legacyEntries(
+	id ids.RangeID, from uint64, visit func(*raftpb.Entry) error,
+) error {
+	log := legacyLogSpan(id)
+	span := Span{binary.BigEndian.AppendUint64(rawKey(log.Lo), from), rawKey(log.Hi)}
+	_, err := in.scan(span, true, func(key, value []byte) error {
+		index, _ := decodeLegacyLogKey(key)
+		e, err := decodeEntry(uint64(index), value)
+		if err != nil {
+			return fmt.Errorf("%v: entry %d: %w", id, index, err)
+		}
+		return visit(e)
+	})
 	return err
 }

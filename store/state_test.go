@@ -19,7 +19,7 @@ func TestEveryKeyObeysTheEncoding(t *testing.T) {
 	t.Parallel()
 	all := [][]byte{keys.Node(keys.NodeIdentity), keys.Node(keys.NodeName, []byte("a\x00b")...),
 		keys.Peer(1 << 40), slotKey(7), keys.Range(1, keys.RangeTombstone),
-		keys.LogSpan(1 << 40).Hi,
+		legacyLogSpan(1 << 40).Hi,
 		keys.InSpace(keys.PrefixLock, []byte("k")),
 		keys.InSpace(keys.PrefixData, []byte{0x20}), keys.OwnSpan(5).Hi}
 	for _, k := range all {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -37,7 +38,10 @@ const refuseMillis = 200
 var errCut = errors.New("the stream was cut")
 
 func (n *node) descriptor() *metapb.NodeDescriptor {
-	return &metapb.NodeDescriptor{NodeId: uint64(n.id), Address: n.addr, StoreId: uint64(n.id)}
+	return &metapb.NodeDescriptor{
+		NodeId: uint64(n.id), Address: n.addr, StoreId: uint64(n.id),
+		NewestVersion: uint64(version.Newest),
+	}
 }
 
 // stream is the server side of a client's stream.

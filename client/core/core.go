@@ -283,7 +283,7 @@ func (c *Core) deliver() {
 }
 
 // ExceedQuotas makes the core resend the writes that a quota refuses with kv.Request.ExceedsQuota.
-// An older node would reject that field, but refuses nothing for a quota.
+// Only administrators may set that field, so it is not sent before it is needed.
 func (c *Core) ExceedQuotas(on bool) { c.exceedsQuotas = on }
 
 // SetEpoch makes later requests those of the holder of the cluster's mode; see kv.Request.Epoch.

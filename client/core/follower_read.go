@@ -10,9 +10,9 @@ import (
 // Follower reads.
 //
 // A read with kv.FlagAnyCopy goes to the nearest replica. If that replica cannot serve it (its
-// closed timestamp is too low, or it runs an older release), the request goes to the leader with
-// the flag still set, which tells the leader that follower reads are in use. If a replica is silent
-// or lost, the next nearest is tried, so these reads need no leader.
+// closed timestamp is too low), the request goes to the leader with the flag still set, which tells
+// the leader that follower reads are in use. If a replica is silent or lost, the next nearest is
+// tried, so these reads need no leader.
 //
 // Distance is the ping round-trip time. A node not measured within measureEvery is pinged alongside
 // the request, and is not chosen until it has been measured once. Replicas at about the same

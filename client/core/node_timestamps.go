@@ -16,7 +16,7 @@ import (
 // the spans for which it holds. That is all that the argument in span.go needs.
 //
 // These requests are not retried. Whatever their responses do not cover is then requested range by
-// range, which handles moved leaders, failed nodes and nodes of earlier releases.
+// range, which handles moved leaders and failed nodes.
 
 // defaultNodeTimestampsFrom is the default of Config.NodeTimestampsFrom. Below it, the requests for
 // all ranges take one round trip and share a few frames anyway. One lookup normally reaches it,

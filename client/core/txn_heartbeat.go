@@ -39,7 +39,7 @@ func (m *commit) startHeartbeats() {
 }
 
 // heartbeat sends one heartbeat to each node with a replica of a written range. Heartbeats are not
-// retried, and responses are ignored, since older releases reject the verb.
+// retried, and responses are ignored.
 func (m *commit) heartbeat(now time.Duration) {
 	c := m.core
 	c.timers.arm(&m.timer, now+heartbeatInterval)

@@ -113,7 +113,6 @@ func TestRejectedRetryOfALostBatchQueriesTheOutcome(t *testing.T) {
 		for anchor, want := range map[*kv.Response]kv.Code{
 			{Timestamp: 900, Found: true}:            kv.CodeOK,
 			{Timestamp: 900, Count: kv.StopsBatches}: kv.CodeLocked,
-			{Timestamp: 900}:                         kv.CodeUnknownOutcome, // from an older node
 			{Timestamp: 900, MaybeApplied: true}:     kv.CodeUnknownOutcome,
 		} {
 			s := newWindowScenario(t)

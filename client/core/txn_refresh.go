@@ -19,18 +19,14 @@ func (m *commit) refresh() {
 		return
 	}
 	m.pending = 1 // keeps the commit from advancing until all requests are sent
-	m.refreshAll(m.Reads, true)
+	m.refreshAll(m.Reads)
 	m.refreshEnded()
 }
 
-// refreshAll sends one request for the reads in each cached range or, unless batch is set, one for
-// each read.
-func (m *commit) refreshAll(reads []kv.Check, batch bool) {
+// refreshAll sends one request for the reads in each cached range.
+func (m *commit) refreshAll(reads []kv.Check) {
 	for len(reads) > 0 {
-		n := 1
-		if batch {
-			n = m.sameRange(reads)
-		}
+		n := m.sameRange(reads)
 		m.refreshSome(reads[:n])
 		reads = reads[n:]
 	}
@@ -59,10 +55,7 @@ func (m *commit) refreshSome(reads []kv.Check) {
 	}, m.Deadline, func(r *kv.Response) {
 		switch {
 		case r.Code == kv.CodeOK && m.refused == nil:
-			// Without progress, the node probably runs a release that ignores Checks.
-			m.refreshAll(reads[min(r.ChecksRefreshed()+1, len(reads)):], r.ChecksRefreshed() > 0)
-		case r.Code == kv.CodeInvalid && len(reads) > 1 && m.refused == nil:
-			m.refreshAll(reads, false) // or one that refuses them
+			m.refreshAll(reads[min(r.ChecksRefreshed()+1, len(reads)):])
 		case r.Code != kv.CodeOK && m.stalled:
 			m.TimedOut = true
 			m.refuse(&kv.Response{Code: kv.CodeLocked, Message: r.Message})

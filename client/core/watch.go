@@ -147,7 +147,6 @@ type segment struct {
 
 	call    *Call         // the leader search in progress
 	misses  int           // consecutive failed subscriptions
-	since   time.Duration // when a node first reported that it does not support watches, or 0
 	checked time.Duration // when a lagging segment last searched for its leader
 }
 
@@ -318,7 +317,7 @@ func (c *Core) subscribe(now time.Duration, p *segment, n ids.NodeID) {
 		p.window = minSegmentWindow // the number of segments is not known yet
 	}
 	room := max(p.window-p.bytes, 1) // buffered changes count against the window
-	flags := uint8(kv.FlagParts | kv.FlagDormant)
+	flags := uint8(kv.WatchFlags)
 	if p.watch.After == 0 && p.watch.takenAt == 0 {
 		flags |= kv.FlagNewWatch
 	}

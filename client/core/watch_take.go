@@ -54,7 +54,7 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 	}
 	if r.Code == kv.CodeOK {
 		c.noteDormancy(p, r)
-		p.joined, p.misses, p.since = true, 0, 0
+		p.joined, p.misses = true, 0
 		c.shed(now, p.watch)
 		return
 	}

@@ -21,10 +21,8 @@ import (
 //  2. The transaction's snapshot, as a ticket, is above the last ticket. A later waiter commits
 //     only if its snapshot includes the deletion, and takes at least that snapshot as its ticket:
 //     tokens keep rising. This needs only versions that never go back, not accurate clocks.
-//  3. The value ends with temporaryMark. Clients of release 0.2.0 ignore the time, and would count
-//     from 1 again. Only the key's creator sets the mark, and clients up to 0.3.0 drop it when they
-//     write, so a lock that one of them has used keeps its key. Nothing can protect a 0.2.0 client
-//     that is the first of them to use a name: its tokens start at 1.
+//  3. The value ends with temporaryMark. Only the key's creator sets the mark, so a key that a
+//     client of release 0.3.0 or earlier has stored is kept.
 //
 // The ticket key may instead be attached to the holder's session, whose end then deletes it. The
 // conditions still hold by then: a new waiter's write detaches the key. A waiter that finds the

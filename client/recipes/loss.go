@@ -30,9 +30,6 @@ import (
 //  2. The newcomer deletes the fence key, which never exists. Its tombstone conflicts with the
 //     holder's transactions in progress. Adding the ticket key to their read sets would do that
 //     too, but they would then conflict with every new waiter.
-//
-// Clients up to release 0.6.0 follow neither rule. A transaction that has passed Check before such
-// a client displaces the holder can still commit.
 
 // The limits of the pause between two reads of a waiter's keys.
 const (

@@ -59,8 +59,8 @@ const (
 	// A lock's tickets count microseconds, which no lock outruns. They stay below 2^53, so JSON
 	// parsers do not round them.
 	tokensPerMilli = 1000
-	// An election's tickets count milliseconds, because its observers, including those of released
-	// clients, read only up to waitQueue.end.
+	// An election's tickets count milliseconds, because its observers read only up to
+	// waitQueue.end.
 	termsPerMilli = 1
 	endOfTerms    = 1e13
 

@@ -97,7 +97,6 @@ function slow(report, view, reload) {
 const users = (report, view) => report.users?.some((u) => u.user || u.keyspace) && listCard(view, {
   name: 'users',
   title: 'Users',
-  notices: ui.openOnly(report),
   rows: report.users,
   pageSize: 10,
   key: (u) => u.label,
@@ -107,7 +106,7 @@ const users = (report, view) => report.users?.some((u) => u.user || u.keyspace) 
     textColumn('User', (u) => u.label, { grow: true, cell: (u) => h('bdi', u.label) }),
     numberColumn('Connections', (u) => u.connections, fmt.count, optional),
     numberColumn('Requests', (u) => u.requests_per_second, fmt.rate),
-    numberColumn('Errors', (u) => (report.open_connections_only ? null : u.errors_per_second), fmt.rate),
+    numberColumn('Errors', (u) => u.errors_per_second, fmt.rate),
     ...trafficColumns,
     numberColumn('In flight', (u) => u.in_flight, fmt.count, optional),
     numberColumn('Watches', (u) => u.watches, fmt.count, optional)],

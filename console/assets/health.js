@@ -59,7 +59,7 @@ export function watch() {
     poll('/api/activity/clients', {
       every: 3000,
       signal,
-      onData: (report) => update({ traffic: withErrorShare(report, known.traffic) }),
+      onData: (report) => update({ traffic: withErrorShare(report) }),
       onError: () => update({ traffic: null }),
     });
   }
@@ -71,16 +71,9 @@ export const ownTotal = (report, field) => report.users.reduce((sum, u) => sum +
 
 const shareOf = (errors, requests) => errors && errors / Math.max(errors, requests);
 
-// withErrorShare adds the share of recent requests that have failed. Nodes of older releases report
-// no error rate, only the running totals of open connections, which take two reports to compare.
-function withErrorShare(report, previous) {
-  const share = shareOf(ownTotal(report, 'errors_per_second'), ownTotal(report, 'requests_per_second'));
-  if (!report.open_connections_only) return { ...report, errorShare: share };
-  const before = new Map(previous?.clients?.map((c) => [c.id, c]));
-  const growth = (field) => (report.clients ?? []).reduce((sum, c) =>
-    sum + Math.max(0, c[field] - (before.get(c.id)?.[field] ?? 0)), 0);
-  return { ...report, errorShare: previous ? Math.max(share, shareOf(growth('errors'), growth('requests'))) : share || null };
-}
+// withErrorShare adds the share of recent requests that have failed.
+const withErrorShare = (report) =>
+  ({ ...report, errorShare: shareOf(ownTotal(report, 'errors_per_second'), ownTotal(report, 'requests_per_second')) });
 
 let refreshers;
 

@@ -133,13 +133,12 @@ const outOf = (part, whole, format) => h('.out-of', ui.meter(part / whole, part 
 
 function resourcesOf(view, n) {
   const r = n.resources;
-  const cores = Math.min(n.cores, r?.cpu_limit_cores || Infinity);
+  const cores = Math.min(n.cores, r.cpu_limit_cores || Infinity);
   const cpu = ui.card('CPU', ui.properties([
     ['Cores in use', outOf(n.cpu_cores, cores, fmt.compact)],
-    r && ['Scheduling delay', latency(n.scheduling_delay_seconds)],
-    r && ['Throttled', r.cpu_limit_cores ? `${fmt.percent(n.throttled_share)} of the time` : 'No limit is set'],
+    ['Scheduling delay', latency(n.scheduling_delay_seconds)],
+    ['Throttled', r.cpu_limit_cores ? `${fmt.percent(n.throttled_share)} of the time` : 'No limit is set'],
     n.stolen_share > 0 && ['Stolen', `${fmt.percent(n.stolen_share)} by the hypervisor`]]));
-  if (!r) return [cpu, ui.card({}, ui.empty('An older release', 'Upgrade this node to see its memory, disk, background work and round trips.'))];
   return [
     cpu,
     ui.card('Memory', ui.properties([
@@ -212,7 +211,6 @@ function showNode(view, id) {
   // That the node does not answer is an answer here, so these two never show stale data.
   const absent = {
     unavailable: [`${name} does not answer`, 'Its resources and charts appear when it is running and can be reached.'],
-    unsupported: ['An older release', `${name} keeps no records. Upgrade it to see its resources and charts.`],
   };
   render(resources, ui.loading());
   view.pollFresh(`/api/nodes/${encodeURIComponent(view.path[0])}`, (n) => render(resources, resourcesOf(view, n)),

@@ -85,8 +85,7 @@ function ownTotalsOf(report) {
     ui.stat('Requests', fmt.rate(own('requests_per_second')), ui.coverage(report) || fmt.plural(own('connections'), 'open connection')),
     ui.stat('Traffic', `${fmt.bytes(own('bytes_in_per_second') + own('bytes_out_per_second'))}/s`, 'sent and received'),
     ui.stat('Watches', fmt.count(own('watches')), 'open now'),
-    ui.stat('Errors', fmt.percent(report.errorShare), 'of your requests', failing ? 'bad' : null)),
-  ui.openOnly(report)];
+    ui.stat('Errors', fmt.percent(report.errorShare), 'of your requests', failing ? 'bad' : null))];
 }
 
 function verdictOf(s) {

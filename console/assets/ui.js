@@ -72,11 +72,6 @@ export function without(ids, title) {
 export const coverage = ({ missing }) =>
   missing && without(missing.map((m) => m.node), missing.map((m) => m.text).join('\n'));
 
-// openOnly says so if a report of clients lacks some nodes' closed connections.
-export const openOnly = ({ open_connections_only: ids }) => ids && notice('info',
-  `These figures cover only open connections on ${ids.length > 3 ? fmt.plural(ids.length, 'node') : ids.map(fmt.node).join(', ')}, `,
-  `which ${ids.length > 1 ? 'run' : 'runs'} an older release. A client that connects for each request is not counted there.`);
-
 // keyText shows a key on one line, given in hex.
 export const keyText = (hex) => h('code.key', { title: fmt.key(hex, 1024) }, fmt.key(hex));
 

@@ -260,7 +260,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} uses more ranges than --max-loaded-replicas allows in memory."
-          runbook: "`flotilla status` gives the cause. Raise `--max-loaded-replicas`, add memory or nodes, or finish an upgrade with `flotilla upgrade finalize`."
+          runbook: "`flotilla status` gives the cause. Raise `--max-loaded-replicas`, or add memory or nodes."
           runbook_url: https://github.com/flotilla-kv/flotilla/blob/main/docs/operate/monitoring.md#runbook
       - alert: FlotillaNodeWarning
         expr: max by (job, instance, name) (flotilla_alarm{severity="warning", name!~"slow_disk|cpu_starved|cpu_throttled|certificate_expiring|replica_limit"})

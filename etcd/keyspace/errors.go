@@ -45,7 +45,7 @@ const (
 	codeHeld     errorCode = 96 + iota // not an error; see FetchLarge
 	codeHeldFull                       // the node holds too many large responses
 
-	// These follow codeTooLarge in a response, and earlier releases read only that.
+	// These follow codeTooLarge in a response.
 	codeLarge // see IsLarge
 	codeResponseTooLarge
 	codeWriteTooLarge

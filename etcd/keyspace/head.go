@@ -65,7 +65,7 @@ const (
 	firstRevision = 1
 	headFormat    = 1
 	headFull      = 1
-	headRemoved   = 2 // older nodes ignore this flag, and clear it when they rewrite the head
+	headRemoved   = 2
 	headAuth      = 4
 )
 

@@ -13,8 +13,7 @@ import (
 // skipping them. A compaction cannot ensure that while the revision is the current one, so
 // MigrationRecord.MinCompaction marks it.
 
-// MarkDeletion adds to a FinishImport request that its revision deleted keys. Leaders up to release
-// 0.3.0 ignore the mark.
+// MarkDeletion adds to a FinishImport request that its revision deleted keys.
 func MarkDeletion(finish *pb.RangeResponse) { finish.Count = 1 }
 
 // recordDeletion stores the mark of a FinishImport request, unless the revision was raised.

@@ -14,8 +14,7 @@ import (
 // A response above MaxResponseBytes does not fit into a frame between nodes, so its request is
 // refused without effect. The caller may repeat it with AllowLarge. The leader then keeps the
 // response in memory and returns a reference, with which the caller fetches it in parts. The
-// request still runs once and as a whole, so it is as atomic as any other. Callers and leaders of
-// earlier releases see only the refusal.
+// request still runs once and as a whole, so it is as atomic as any other.
 
 const (
 	// MaxLargeResponseBytes bounds a response that is fetched in parts.

@@ -17,8 +17,7 @@ import (
 // come back from storage in key order. If the two orders differ, the head row of that revision
 // therefore has one more field, the event order.
 //
-// The field needs no cluster version. It describes only the version of the head that carries it, so
-// nothing is lost when an older node rewrites the head. An older node delivers events in key order.
+// The field describes only the version of the head that carries it.
 
 // EventOrder is the order of a revision's events. It is nil if that is key order.
 //

@@ -39,8 +39,7 @@ func NewRequest(hosts []string) (*Request, error) {
 }
 
 // Certify signs a new node's request. It returns the certificate, and a PEM bundle of the CA
-// certificates followed by the revoked keys. Older nodes that do not support revocation ignore
-// those keys.
+// certificates followed by the revoked keys.
 func (a *CA) Certify(request []byte) (certificate, ca []byte, err error) {
 	r, err := x509.ParseCertificateRequest(request)
 	if err == nil {

@@ -23,7 +23,7 @@ func (t Tenant) owner() Tenant {
 	return t
 }
 
-// anyUser reports whether the user is unknown, as in a probe or a request from an older node.
+// anyUser reports whether the user is unknown, as in a probe.
 func (t Tenant) anyUser() bool { return t.Forwarded && t.User == "" }
 
 // mayBe reports whether two requests may be those of one tenant.

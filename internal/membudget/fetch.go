@@ -26,7 +26,7 @@ func (c *Claim) Allowance() (allowed, added int) {
 
 // Fetch gets a response from a leader, adds it to the claim, and returns its size. send must pass
 // limit as kv.Request.ResponseLimit. It is called again if the leader refuses for that reason,
-// which has no effect. A leader of release 0.4.0 ignores the limit.
+// which has no effect.
 //
 // needed is the likely size, or 0.
 func (c *Claim) Fetch(

@@ -78,7 +78,7 @@ func (s *Survey) Late() bool {
 // garbage collection wait for a recovery.
 func Unguarded(p *adminpb.RecoveryPlan) bool { return p.GetCommand() == "" }
 
-// Unfinished begins a node's problem, which ends with a command. Released tools match it.
+// Unfinished begins a node's problem, which ends with a command.
 const Unfinished = "has an unfinished recovery, so data may be missing: unless it is still running, run: "
 
 // FinishCommand returns the command that finishes a plan or, if that is unknown, reviews it.

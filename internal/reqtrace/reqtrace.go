@@ -115,7 +115,7 @@ func (t *Trace) Times(began, now time.Duration, read bool) (times Times) {
 // written and read without package fmt.
 const reportPrefix = "stages "
 
-// Report returns the text for Trace.Return. It ends with any deleted keys, which 0.5.0 ignores.
+// Report returns the text for Trace.Return. It ends with any deleted keys.
 func (t *Trace) Report(times Times) string {
 	text := strconv.AppendUint(append(make([]byte, 0, 64), reportPrefix...), uint64(t.Range), 10)
 	for _, d := range times[:Forward] {

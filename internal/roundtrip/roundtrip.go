@@ -18,7 +18,7 @@ const (
 	FirstCall = 5
 
 	// Header is the gRPC metadata key under which a node sends its longest round trip to another
-	// node, as time.Duration prints it. Release 0.6.0 sends none.
+	// node, as time.Duration prints it.
 	Header = "flotilla-round-trip"
 
 	// localStep is roughly how long a step of an operation takes without any distance.

@@ -128,7 +128,6 @@ func TestResponsesBecomeErrors(t *testing.T) {
 		want error
 	}{
 		{kv.Response{Code: kv.CodeUnknownVerb}, ops.ErrUnsupported},
-		{kv.Response{Code: kv.CodeInvalid, Message: "the key is not a user key"}, ops.ErrUnsupported},
 		{kv.Response{Code: kv.CodeBelowThreshold}, client.ErrTooOld},
 		{kv.Response{ResumeKey: userKey(1)}, client.ErrInternal}, // it would never end
 		{kv.Response{ResumeKey: userKey(2), Value: []byte{9}}, client.ErrInternal},

@@ -34,7 +34,7 @@
 // # Errors
 //
 // A failed request returns a *client.Error, so errors.Is works with client.ErrTooOld,
-// client.ErrDenied and the others. A node of a release without the verbs causes ops.ErrUnsupported.
+// client.ErrDenied and the others.
 //
 // # Rejected alternatives
 //

@@ -112,8 +112,8 @@ type Node struct {
 	BytesWritten uint64    `json:"write_bytes_per_second"`
 	BytesRead    uint64    `json:"read_bytes_per_second"`
 	Progress     *Progress `json:"progress,omitempty"`
-	// Dormancy is nil for a node of release 0.6.0 or earlier. Unconfirmed counts its replicas of
-	// dormant ranges that are not known to be up to date.
+	// Dormancy is nil if the node has not reported. Unconfirmed counts its replicas of dormant
+	// ranges that are not known to be up to date.
 	Dormancy    *Dormancy `json:"dormancy,omitempty"`
 	Unconfirmed uint32    `json:"unconfirmed,omitempty"`
 

@@ -36,7 +36,7 @@ func Call(
 		}
 		switch err := keyspace.DecodeResponse(r.Value, into); {
 		case errors.Is(err, keyspace.ErrAuthChanged) && !guarded:
-			// Leaders of earlier releases reject guards, so one is added only when it is needed.
+			// Not every request can have a guard, so one is added only when it is needed.
 			request, guarded = &kv.Request{
 				Verb: request.Verb, Flags: request.Flags, Key: request.Key, Limit: request.Limit,
 				Timestamp: request.Timestamp,

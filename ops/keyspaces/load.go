@@ -285,7 +285,7 @@ func (l *loader) chooseRevision(ctx context.Context, r *reader) (int64, error) {
 }
 
 // replaceAuth gives the destination the source's users and roles. It sends no change unless one is
-// needed, because clusters of earlier releases reject it.
+// needed.
 func (l *loader) replaceAuth(ctx context.Context, source *rbac.State) error {
 	if source.Empty() {
 		if l.o.KeepSettings {

@@ -11,7 +11,6 @@ import (
 // NodeDetails describes one node.
 type NodeDetails struct {
 	TopNode
-	// Resources is nil if the node's release does not report them.
 	Resources *Resources `json:"resources"`
 }
 
@@ -64,9 +63,6 @@ func (o *Observer) Node(ctx context.Context, node ids.NodeID) (*NodeDetails, err
 }
 
 func newResources(r *activitypb.NodeResources) *Resources {
-	if r == nil {
-		return nil
-	}
 	return &Resources{
 		CPULimit: r.CpuLimitCores, MemoryBytes: r.MemoryBytes, MemoryLimitBytes: r.MemoryLimitBytes,
 		BlockCacheBytes: r.BlockCacheBytes, MemTableBytes: r.MemtableBytes,

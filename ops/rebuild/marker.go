@@ -16,10 +16,9 @@ import (
 )
 
 // The survivors enforce an unfinished plan themselves (server/admin/recover_unfinished.go). A plan
-// that writes back a backup also has a restore marker in range 1, for the nodes that do not: those
-// that join later, and those of release 0.3.0. It is stored as soon as range 1 serves. The gone
-// nodes are still members then, so the cluster is not healthy, and no other range has been rebuilt,
-// so no base backup can have read incomplete data.
+// that writes back a backup also has a restore marker in range 1, for the nodes that join later. It
+// is stored as soon as range 1 serves. The gone nodes are still members then, so the cluster is not
+// healthy, and no other range has been rebuilt, so no base backup can have read incomplete data.
 
 // markerPrefix begins a marker's name. Backup agents wait while such a marker exists.
 const markerPrefix = "recover-"

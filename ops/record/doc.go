@@ -29,8 +29,6 @@
 //
 // # Storage
 //
-// The records share one row of the system range, and go through the placement driver instead of
-// the key-value protocol. The driver needs them anyway, and clients never write system keys. The
-// first record raises the cluster version to version.Backups, because an older driver would ignore
-// it. Reading and removing records raises nothing, and works in a cluster with older nodes.
+// The records share one row of the system range, and go through the placement driver instead of the
+// key-value protocol. The driver needs them anyway, and clients never write system keys.
 package record

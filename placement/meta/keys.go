@@ -53,7 +53,7 @@ const (
 	NodesKey      = "\x10c/nodes"
 	RangesKey     = "\x10c/ranges"
 	VersionKey    = "\x10c/version"
-	OriginKey     = "\x10c/origin"
+	originKey     = "\x10c/origin" // written up to release 0.7.0, and never read
 	SettingsKey   = "\x10p/settings"
 	RulesKey      = "\x10p/rules"
 	QuotasKey     = "\x10p/quotas"
@@ -104,7 +104,7 @@ func MembershipSpan() (start, end []byte) {
 // membership or rules have changed.
 func IsBootstrapKey(key []byte) bool {
 	switch string(key) {
-	case VersionKey, OriginKey, RangesKey, string(NodeKey(FirstNode)):
+	case VersionKey, originKey, RangesKey, string(NodeKey(FirstNode)):
 		return true
 	}
 	// A store record is assumed to be the first node's: had another store joined, NodesKey would

@@ -563,7 +563,7 @@ type StatusRequest struct {
 	LocalOnly bool                   `protobuf:"varint,1,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
 	Support   bool                   `protobuf:"varint,2,opt,name=support,proto3" json:"support,omitempty"` // include each node's view of node support
 	// With local_only: the node whose own status the receiver should fetch, for callers that cannot
-	// reach it. Older nodes ignore the field and return their own status.
+	// reach it.
 	OfNode        uint64 `protobuf:"varint,3,opt,name=of_node,json=ofNode,proto3" json:"of_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -953,7 +953,7 @@ type NodeStatus struct {
 	// What a rolling restart must still wait for after this node's start, in its own status.
 	RolloutWait string           `protobuf:"bytes,24,opt,name=rollout_wait,json=rolloutWait,proto3" json:"rollout_wait,omitempty"`
 	SyncSeconds float64          `protobuf:"fixed64,30,opt,name=sync_seconds,json=syncSeconds,proto3" json:"sync_seconds,omitempty"` // typical recent disk sync time, in its own status; 0: unknown
-	Dormancy    *metapb.Dormancy `protobuf:"bytes,31,opt,name=dormancy,proto3" json:"dormancy,omitempty"`                            // absent for a node of release 0.6.0 or earlier
+	Dormancy    *metapb.Dormancy `protobuf:"bytes,31,opt,name=dormancy,proto3" json:"dormancy,omitempty"`
 	// Its replicas of dormant ranges that are not known to be up to date.
 	Unconfirmed   uint32 `protobuf:"varint,32,opt,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1295,10 +1295,10 @@ type StatusReply struct {
 	Restores       []*RestoreStatus  `protobuf:"bytes,18,rep,name=restores,proto3" json:"restores,omitempty"`                                // unfinished restores
 	Mode           *ModeStatus       `protobuf:"bytes,19,opt,name=mode,proto3" json:"mode,omitempty"`                                        // absent until the mode is first changed
 	OldestRelease  string            `protobuf:"bytes,30,opt,name=oldest_release,json=oldestRelease,proto3" json:"oldest_release,omitempty"` // that nodes can go back to, such as "v0.3.0"; empty: not known
-	ProblemKinds   []*ProblemKind    `protobuf:"bytes,31,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`    // lacks the problems that older nodes have added
-	Movements      []*Movement       `protobuf:"bytes,32,rep,name=movements,proto3" json:"movements,omitempty"`                              // those in progress
-	HeldHistory    []*HeldHistory    `protobuf:"bytes,33,rep,name=held_history,json=heldHistory,proto3" json:"held_history,omitempty"`       // by long scans
-	NearlyFull     []*PrefixUsage    `protobuf:"bytes,34,rep,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"`          // the prefixes that have reached 80% of their quota
+	ProblemKinds   []*ProblemKind    `protobuf:"bytes,31,rep,name=problem_kinds,json=problemKinds,proto3" json:"problem_kinds,omitempty"`
+	Movements      []*Movement       `protobuf:"bytes,32,rep,name=movements,proto3" json:"movements,omitempty"`                        // those in progress
+	HeldHistory    []*HeldHistory    `protobuf:"bytes,33,rep,name=held_history,json=heldHistory,proto3" json:"held_history,omitempty"` // by long scans
+	NearlyFull     []*PrefixUsage    `protobuf:"bytes,34,rep,name=nearly_full,json=nearlyFull,proto3" json:"nearly_full,omitempty"`    // the prefixes that have reached 80% of their quota
 	// The ranges that have no leader because they are idle, and can elect one. The other dormant
 	// ranges count as leaderless.
 	Dormant       uint64 `protobuf:"varint,35,opt,name=dormant,proto3" json:"dormant,omitempty"`
@@ -1939,11 +1939,10 @@ type ListRangesRequest struct {
 	Start  []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	End    []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
 	NoWait bool                   `protobuf:"varint,3,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"` // answer even if a new placement driver still lacks some reports
-	// If set, the reply has only the first matches, in the search's order, and a tally. A driver of
-	// release 0.6.0 or earlier ignores it, and sends no tally.
+	// If set, the reply has only the first matches, in the search's order, and a tally.
 	Search *RangeSearch `protobuf:"bytes,4,opt,name=search,proto3" json:"search,omitempty"`
 	// Of the dormant ranges that have the same replicas in the same state, list only one. The reply
-	// then has folded, unless the driver runs release 0.6.0 or earlier.
+	// then has folded.
 	FoldDormant   bool `protobuf:"varint,5,opt,name=fold_dormant,json=foldDormant,proto3" json:"fold_dormant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3076,6 +3075,7 @@ type TimeReply struct {
 	SkippedMillis     int64                  `protobuf:"varint,10,opt,name=skipped_millis,json=skippedMillis,proto3" json:"skipped_millis,omitempty"`               // total of the steps that moved expiries
 	SkewedSinceMillis int64                  `protobuf:"varint,11,opt,name=skewed_since_millis,json=skewedSinceMillis,proto3" json:"skewed_since_millis,omitempty"` // cluster time at which the present skew began; 0: no skew
 	DoubtMillis       []int64                `protobuf:"varint,12,rep,packed,name=doubt_millis,json=doubtMillis,proto3" json:"doubt_millis,omitempty"`              // see ShowClockReply
+	NewestVersion     uint64                 `protobuf:"varint,13,opt,name=newest_version,json=newestVersion,proto3" json:"newest_version,omitempty"`               // see NodeDescriptor; 0: not reported
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -3192,6 +3192,13 @@ func (x *TimeReply) GetDoubtMillis() []int64 {
 		return x.DoubtMillis
 	}
 	return nil
+}
+
+func (x *TimeReply) GetNewestVersion() uint64 {
+	if x != nil {
+		return x.NewestVersion
+	}
+	return 0
 }
 
 type AllocateRangeIDsRequest struct {
@@ -6405,7 +6412,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12%\n" +
 	"\x0estepped_millis\x18\x02 \x01(\x03R\rsteppedMillis\x12\x16\n" +
-	"\x06skewed\x18\x03 \x01(\bR\x06skewed\"\x97\x03\n" +
+	"\x06skewed\x18\x03 \x01(\bR\x06skewed\"\xbe\x03\n" +
 	"\tTimeReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x17\n" +
@@ -6421,7 +6428,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x0eskipped_millis\x18\n" +
 	" \x01(\x03R\rskippedMillis\x12.\n" +
 	"\x13skewed_since_millis\x18\v \x01(\x03R\x11skewedSinceMillis\x12!\n" +
-	"\fdoubt_millis\x18\f \x03(\x03R\vdoubtMillis\"H\n" +
+	"\fdoubt_millis\x18\f \x03(\x03R\vdoubtMillis\x12%\n" +
+	"\x0enewest_version\x18\r \x01(\x04R\rnewestVersion\"H\n" +
 	"\x17AllocateRangeIDsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\"h\n" +

@@ -1097,8 +1097,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Rollout serves the check of a rolling restart. It is for nodes only, and releases up to 0.6.0
-// lack it.
+// Rollout serves the check of a rolling restart. It is for nodes only.
 type RolloutClient interface {
 	// Applied returns the applied indexes of a node's replicas.
 	Applied(ctx context.Context, in *AppliedRequest, opts ...grpc.CallOption) (*AppliedReply, error)
@@ -1126,8 +1125,7 @@ func (c *rolloutClient) Applied(ctx context.Context, in *AppliedRequest, opts ..
 // All implementations must embed UnimplementedRolloutServer
 // for forward compatibility.
 //
-// Rollout serves the check of a rolling restart. It is for nodes only, and releases up to 0.6.0
-// lack it.
+// Rollout serves the check of a rolling restart. It is for nodes only.
 type RolloutServer interface {
 	// Applied returns the applied indexes of a node's replicas.
 	Applied(context.Context, *AppliedRequest) (*AppliedReply, error)

@@ -14,11 +14,11 @@ import (
 
 var record = flag.String("record", "", "record flotilla.proto as that of the release with this commit")
 
-// releasedDir holds the declarations of each release. Never regenerate a file.
+// releasedDir holds the declarations of the previous release. Never regenerate a file.
 const releasedDir = "testdata/released"
 
 // Applications generate their stubs from a released flotilla.proto, or send its JSON names.
-func TestDeclarationsOfEachReleaseAreUnchanged(t *testing.T) {
+func TestDeclarationsOfThePreviousReleaseAreUnchanged(t *testing.T) {
 	t.Parallel()
 	file := (&ReadRequest{}).ProtoReflect().Descriptor().ParentFile()
 	current := append(methods(file.Services()), declarations(file.Messages(), file.Enums())...)

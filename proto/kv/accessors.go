@@ -46,9 +46,6 @@ const ShortQuery = 1
 // StopsBatches reports whether an abort must also block a VerbAtomic request that arrives late.
 func (r *Request) StopsBatches() bool { return r.Limit == StopsBatches }
 
-// StopsBatches reports whether the node guarantees what Request.StopsBatches asks for.
-func (r *Response) StopsBatches() bool { return r.Count >= StopsBatches }
-
 // IsStaged reports whether the response is about a staged lock.
 func (r *Response) IsStaged() bool { return r.Count == Staged }
 
@@ -62,7 +59,7 @@ func (r *Response) RequestEnded() bool { return r.Code == CodeConflict && r.Coun
 func (r *Response) IsFirstAbort() bool { return r.Count == FirstAbort }
 
 // IngestedBytes returns the size of the keys and values that a VerbIngest has written, or would in
-// a dry run. Releases up to 0.6.0 leave it 0.
+// a dry run.
 func (r *Response) IngestedBytes() int64 { return int64(r.Count) }
 
 // RefusedByMode reports whether the cluster's mode, and not a full disk, has refused a request.

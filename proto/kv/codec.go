@@ -54,8 +54,8 @@ import (
 // Op lifetimes, op issue times and row expiries are one u for each op or row, and are omitted if
 // all are 0.
 //
-// Clients of the first release use request bit 1 to name a range and its generation. Nodes route by
-// key. With range 0, the second number is Request.ResponseLimit, which releases up to 0.4.0 skip.
+// Request bit 1 has two numbers: 0, and Request.ResponseLimit. Any other first number counts as an
+// unknown field.
 //
 // Frequent fields have the low bits, so the bitmap of a get or put fits into one byte.
 //

@@ -199,14 +199,6 @@ func (d *decoder) requests(into []Request, count uint64) []Request {
 	return into
 }
 
-// responseLimit decodes the route field. Clients of release 0.1.0 put a range into it.
-func (d *decoder) responseLimit() uint32 {
-	if rangeID, limit := d.uvarint(), d.uvarint(); rangeID == 0 {
-		return uint32(min(limit, math.MaxUint32))
-	}
-	return 0
-}
-
 // request decodes a request body and reports whether it has unknown fields. If so, it clears the
 // verb.
 func (d *decoder) request(r *Request) (unknown bool) {
@@ -217,7 +209,11 @@ func (d *decoder) request(r *Request) (unknown bool) {
 		r.Key = d.bytes()
 	}
 	if p&reqRoute != 0 {
-		r.ResponseLimit = d.responseLimit()
+		if d.uvarint() != 0 {
+			r.Verb = 0
+			return true
+		}
+		r.ResponseLimit = uint32(min(d.uvarint(), math.MaxUint32))
 	}
 	if p&reqIdentity != 0 {
 		r.Identity.Client = d.fixed()

@@ -27,8 +27,7 @@ func (r *Request) present() uint64 {
 		when(anyAdd(r.Ops), reqOpAdds)
 }
 
-// anyAdd reports whether the request needs a field for Op.Add. As a flag of the op, it would make
-// release 0.3.0 close the stream instead of refusing the request.
+// anyAdd reports whether the request needs a field for Op.Add.
 func anyAdd(ops []Op) bool {
 	for i := range ops {
 		if ops[i].Add {

@@ -47,12 +47,8 @@ const (
 	lifetimeBits  = 2
 )
 
-// Keep is the lifetime that keeps the key's expiry, if it has one. Release 0.3.0 refuses it.
+// Keep is the lifetime that keeps the key's expiry, if it has one.
 const Keep Lifetime = 3
-
-// UnknownLifetime is the message with which a node refuses a kind of lifetime from a later release.
-// Clients recognize it only for release 0.3.0, which refuses Keep with no code of its own.
-const UnknownLifetime = "the TTL is of an unknown kind"
 
 // For returns the lifetime that ends ttl after the write, rounded up to a millisecond. Check
 // reports a ttl that is out of range.
@@ -87,7 +83,7 @@ func (l Lifetime) Check(deletes bool) error {
 	case kind == lifetimeUntil && (millis == 0 || millis > MaxExpiry):
 		return errors.New("the expiry must be between the years 1970 and 4199")
 	case kind != lifetimeFor && kind != lifetimeUntil:
-		return errors.New(UnknownLifetime)
+		return errors.New("the TTL is of an unknown kind")
 	}
 	return nil
 }

@@ -65,8 +65,7 @@ func IsKeyspaceHead(key []byte) bool {
 }
 
 // SetUser names the user for whom a node forwards a request. The leader uses the name only to share
-// its resources. It is sent as Expected, which older nodes ignore for these verbs; they would
-// reject a new field.
+// its resources. It is sent as Expected, for which these verbs have no other use.
 func (r *Request) SetUser(name string) {
 	if name != "" && r.namesUser() {
 		r.Expected = []byte(name)

@@ -76,10 +76,8 @@ const (
 	FlagBrief = 1 << 7
 	// FlagCreate makes VerbRun create the keyspace if it does not exist.
 	FlagCreate = FlagInstant
-	// FlagParts, on a watch request, indicates that the client accepts large responses in parts.
-	FlagParts = FlagInstant
 	// FlagBlind, on a put, indicates that the client ignores Response.Found, so the leader need not
-	// read the key. Earlier releases ignore the flag.
+	// read the key.
 	FlagBlind = FlagInstant
 	// FlagStage, on a lock request, asks for staged locks; see staging.go.
 	FlagStage = FlagInstant
@@ -160,7 +158,7 @@ type Request struct {
 }
 
 // SetPageBytes asks for a scan's page to end after about n bytes. A scan has no other use for
-// ExpectedVersion, and release 0.3.0 ignores it.
+// ExpectedVersion.
 func (r *Request) SetPageBytes(n int) { r.ExpectedVersion = hlc.Timestamp(n) }
 
 // PageBytes returns the size limit of a scan's page.

@@ -3,7 +3,7 @@ package kv
 import "github.com/flotilla-kv/flotilla/internal/hlc"
 
 // SetCommitLimit stores the result of CommitLimit in the response to a lock request. It uses
-// Instant, which earlier releases neither set nor read there.
+// Instant.
 func (r *Response) SetCommitLimit(expiry int64) {
 	switch expiry {
 	case r.Expiry:

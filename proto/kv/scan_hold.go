@@ -4,8 +4,7 @@ import "encoding/binary"
 
 // A page of a long scan holds back garbage collection at its timestamp (package ranges/protect).
 // The leader sees only its own part of the scan, so the client names the span that it still needs.
-// Without one, as from releases up to 0.5.0, all keys are held. A scan has no other use for Value,
-// and those releases ignore it in a scan of user keys.
+// Without one, all keys are held. A scan has no other use for Value.
 
 // SetHeldSpan limits the history that a scan of user keys holds to [start, end).
 func (r *Request) SetHeldSpan(start, end []byte) {

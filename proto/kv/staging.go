@@ -9,8 +9,7 @@ import (
 // The messages of a parallel commit. client/core/txn_parallel.go has the safety argument.
 //
 // The coordinator sets FlagStage on all lock requests, and lists the others in the anchor's. A
-// leader that has stored the flag responds with the Count Staged. An older release or cluster
-// version ignores the flag.
+// leader that has stored the flag responds with the Count Staged.
 //
 // A decide request without FlagCommit or FlagForce does not abort a transaction whose anchor has a
 // staged lock. It fails with CodeLocked and the Count Staged. Rows then has the anchor and the

@@ -125,17 +125,17 @@ var verbs = [verbCount]struct {
 //
 // A refresh fails if Key, or [Key, End), has a lock or a version above ExpectedVersion. It then
 // does the same for Checks, up to the first that is not in the range, and its response's Count
-// tells how many of those it has validated. Release 0.3.0 validates none, and may refuse a request
-// that has any as invalid. On a conflict, Operation is 1 for Key and i+2 for Checks[i].
+// tells how many of those it has validated. On a conflict, Operation is 1 for Key and i+2 for
+// Checks[i].
 const MaxRefreshChecks = 1024
 
 // StopsBatches, as the Limit of a VerbDecide request, asks for an abort record that also blocks a
-// VerbAtomic request that arrives late. As the Count of the response, it confirms that every future
-// leader will enforce this.
+// VerbAtomic request that arrives late. Clients of release 0.7.0 expect it as the Count of the
+// response too.
 const StopsBatches = 1
 
 // ReserveShared, as byte i of a VerbReserve request's Value, means that the transaction only reads
-// Checks[i], so other readers need not wait. Release 0.3.0 ignores it, and reserves exclusively.
+// Checks[i], so other readers need not wait.
 const ReserveShared = 1
 
 // ReserveBlind is like ReserveShared for a key that the transaction writes without a condition or a

@@ -16,12 +16,11 @@ import (
 //   - CodeOK: Rows has changes ordered by version and then by key, and is complete up to Timestamp.
 //     The first response is sent immediately. A version is never split across responses. Bit i of
 //     Value is set if Rows[i] is a deletion.
-//   - With FlagParts, a large response is sent in consecutive parts. All but the last have More and
-//     no Timestamp, and take effect only together with the last.
+//   - A large response is sent in consecutive parts. All but the last have More and no Timestamp,
+//     and take effect only together with the last.
 //   - If the request has a Value, a change to a key with that prefix may be followed by a row
 //     without a key, which holds the previous value. The node omits that row if there was no value,
-//     if it has been garbage collected, or if one version replaced too much data. Older nodes never
-//     send it.
+//     if it has been garbage collected, or if one version replaced too much data.
 //   - Any other code ends the watch: the node is not the leader, the span crosses ranges, or the
 //     version is too old. A nonzero Timestamp means that nothing changed between the last response
 //     and that timestamp.
@@ -36,10 +35,10 @@ import (
 //
 // With FlagBackup, the span may hold any replicated keys, and the caller must be an administrator.
 //
-// With FlagDormant, a node may serve the watch from dormant replicas, and the span may then cross
-// ranges. Every response to such a watch has Count set to Dormant. It delivers no changes, only
-// progress, and ends with CodeWrongRange when a part of the span needs its leader. ResumeKey is
-// then the first key of that part. The client watches that range alone, and the rest as before.
+// A node may serve the watch from dormant replicas, and the span may then cross ranges. Every
+// response to such a watch has Count set to Dormant. It delivers no changes, only progress, and
+// ends with CodeWrongRange when a part of the span needs its leader. ResumeKey is then the first
+// key of that part. The client watches that range alone, and the rest as before.
 //
 // These verbs are not valid on the batch stream.
 const (
@@ -54,12 +53,12 @@ const (
 const FlagBackup = FlagDone
 
 // FlagNewWatch marks a watch that resumes no earlier one. A node without room for it responds with
-// CodeTooLarge, and to other watches with a code that clients retry. Earlier releases ignore it.
+// CodeTooLarge, and to other watches with a code that clients retry.
 const FlagNewWatch = FlagCommit
 
-// FlagDormant marks a watch whose client can follow dormant ranges. Other watches keep their range
-// loaded. Earlier releases ignore it.
-const FlagDormant = FlagAnyCopy
+// WatchFlags are set on every VerbWatch. A client without them, from before release 0.7.0, would
+// misread responses in parts or from dormant replicas, so nodes refuse its watches.
+const WatchFlags = FlagInstant | FlagAnyCopy
 
 // Dormant is the Count of the responses to a watch that dormant replicas serve.
 const Dormant = 1
@@ -67,7 +66,7 @@ const Dormant = 1
 // MaxDormantRanges limits the ranges in the span of one watch.
 const MaxDormantRanges = 4096
 
-// FlagPing is a flag of VerbWatchAsk. Earlier releases ignore it.
+// FlagPing is a flag of VerbWatchAsk.
 const FlagPing = FlagBrief
 
 // MarkDeleted marks a row of a watch response as a deletion.

@@ -3347,15 +3347,15 @@ func (x *PlacementSettings) GetPausedBy() string {
 // Hello is the first message of every stream, also those of clients.
 type Hello struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Between nodes: the sender's cluster version, and the highest that it supports. The first
-	// release, which is at version 1, treated them as protocol versions.
+	// Between nodes: the sender's cluster version, and the highest that it supports. With clients:
+	// the range of protocol versions.
 	ProtocolMin uint32 `protobuf:"varint,1,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
 	ProtocolMax uint32 `protobuf:"varint,2,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
 	ClusterId   uint64 `protobuf:"fixed64,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // 0 while unknown (a client's first stream)
 	NodeId      uint64 `protobuf:"varint,4,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`           // sender, 0 for a client
 	Life        uint64 `protobuf:"varint,5,opt,name=life,proto3" json:"life,omitempty"`
 	Mark        uint64 `protobuf:"fixed64,6,opt,name=mark,proto3" json:"mark,omitempty"`                          // the random nonce of this incarnation
-	Features    uint64 `protobuf:"varint,7,opt,name=features,proto3" json:"features,omitempty"`                   // between nodes: see rpc.Features
+	Features    uint64 `protobuf:"varint,7,opt,name=features,proto3" json:"features,omitempty"`                   // between nodes: read only by release 0.7.0
 	Stamp       uint64 `protobuf:"fixed64,8,opt,name=stamp,proto3" json:"stamp,omitempty"`                        // hybrid logical clock of the sender
 	ToNodeId    uint64 `protobuf:"varint,9,opt,name=to_node_id,json=toNodeId,proto3" json:"to_node_id,omitempty"` // the intended receiver; 0 when not known
 	// Between nodes: the sender's store position at the start of each recent incarnation. A peer

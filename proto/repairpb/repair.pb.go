@@ -87,11 +87,10 @@ func (Decision) EnumDescriptor() ([]byte, []int) {
 type StoreState int32
 
 const (
-	StoreState_STORE_STATE_UNKNOWN     StoreState = 0 // the node did not answer
-	StoreState_STORE_STATE_VERIFYING   StoreState = 1 // no damage is known, and no recent check has finished
-	StoreState_STORE_STATE_INTACT      StoreState = 2
-	StoreState_STORE_STATE_DAMAGED     StoreState = 3
-	StoreState_STORE_STATE_UNSUPPORTED StoreState = 4 // the node's release lacks this service
+	StoreState_STORE_STATE_UNKNOWN   StoreState = 0 // the node did not answer
+	StoreState_STORE_STATE_VERIFYING StoreState = 1 // no damage is known, and no recent check has finished
+	StoreState_STORE_STATE_INTACT    StoreState = 2
+	StoreState_STORE_STATE_DAMAGED   StoreState = 3
 )
 
 // Enum value maps for StoreState.
@@ -101,14 +100,12 @@ var (
 		1: "STORE_STATE_VERIFYING",
 		2: "STORE_STATE_INTACT",
 		3: "STORE_STATE_DAMAGED",
-		4: "STORE_STATE_UNSUPPORTED",
 	}
 	StoreState_value = map[string]int32{
-		"STORE_STATE_UNKNOWN":     0,
-		"STORE_STATE_VERIFYING":   1,
-		"STORE_STATE_INTACT":      2,
-		"STORE_STATE_DAMAGED":     3,
-		"STORE_STATE_UNSUPPORTED": 4,
+		"STORE_STATE_UNKNOWN":   0,
+		"STORE_STATE_VERIFYING": 1,
+		"STORE_STATE_INTACT":    2,
+		"STORE_STATE_DAMAGED":   3,
 	}
 )
 
@@ -411,14 +408,13 @@ const file_proto_repairpb_repair_proto_rawDesc = "" +
 	"\x0fDECISION_UNSAFE\x10\x02\x12\x17\n" +
 	"\x13DECISION_IMPOSSIBLE\x10\x03\x12\x11\n" +
 	"\rDECISION_SAFE\x10\x04\x12\x14\n" +
-	"\x10DECISION_GRANTED\x10\x05*\x8e\x01\n" +
+	"\x10DECISION_GRANTED\x10\x05*w\n" +
 	"\n" +
 	"StoreState\x12\x17\n" +
 	"\x13STORE_STATE_UNKNOWN\x10\x00\x12\x19\n" +
 	"\x15STORE_STATE_VERIFYING\x10\x01\x12\x16\n" +
 	"\x12STORE_STATE_INTACT\x10\x02\x12\x17\n" +
-	"\x13STORE_STATE_DAMAGED\x10\x03\x12\x1b\n" +
-	"\x17STORE_STATE_UNSUPPORTED\x10\x042\x9b\x01\n" +
+	"\x13STORE_STATE_DAMAGED\x10\x03\"\x04\b\x04\x10\x042\x9b\x01\n" +
 	"\x06Repair\x12I\n" +
 	"\aReplace\x12\x1f.flotilla.repair.ReplaceRequest\x1a\x1d.flotilla.repair.ReplaceReply\x12F\n" +
 	"\x06Verify\x12\x1e.flotilla.repair.VerifyRequest\x1a\x1c.flotilla.repair.VerifyReplyB0Z.github.com/flotilla-kv/flotilla/proto/repairpbb\x06proto3"

@@ -17,7 +17,7 @@ _AMBIGUOUS = "0" * 16
 
 
 class Clusters:
-    """An empty ID is unknown: nodes up to release 0.5.0 send none."""
+    """An empty ID is unknown, as when a proxy drops the header."""
 
     def __init__(self) -> None:
         self.current = ""  # the last to answer

@@ -171,7 +171,6 @@ class Transport:
         overdue: float | None = None,
     ) -> Json:
         asked = _clock.now()
-        # Nodes of release 0.4.0 would refuse the field, but they ignore the header.
         headers = f"Flotilla-Max-Bytes: {max_bytes}\r\n" if max_bytes else ""
         response = await self.call(
             "read",

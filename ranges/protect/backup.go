@@ -29,10 +29,10 @@ func (t *Tracker) SetCheckpoint(ts hlc.Timestamp) {
 }
 
 // Checkpoint returns the timestamp that garbage collection must not pass for the sake of backups,
-// or 0. mayExist says whether the cluster can have backups that the Tracker has not heard of.
-func (t *Tracker) Checkpoint(mayExist bool) hlc.Timestamp {
+// or 0. Until the first SetCheckpoint, any backup may exist.
+func (t *Tracker) Checkpoint() hlc.Timestamp {
 	oldest := hlc.Timestamp(1)
-	if t.backup.received.Load() || !mayExist {
+	if t.backup.received.Load() {
 		oldest = hlc.Timestamp(t.backup.oldest.Load())
 	}
 	if oldest == 0 {

@@ -15,10 +15,10 @@
 // soon after it has ended.
 //
 // Protection is best effort. Reads do not depend on it for correctness, because every read is
-// checked against the GC threshold. If protection fails (a leader runs the first release, or a node
-// cannot reach the placement driver), the scan fails with an explicit error. Protection is also
-// bounded, so that a forgotten script cannot make garbage grow forever: it lasts at most
-// ranges.Config.ProtectScans, and ranges on a nearly full disk ignore it.
+// checked against the GC threshold. If protection fails (a node cannot reach the placement driver),
+// the scan fails with an explicit error. Protection is also bounded, so that a forgotten script
+// cannot make garbage grow forever: it lasts at most ranges.Config.ProtectScans, and ranges on a
+// nearly full disk ignore it.
 //
 // Two alternatives were rejected. A record per scan in the system range costs a write per scan and
 // needs cleanup after dead clients. A record in each scanned range would be missing from new

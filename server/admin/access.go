@@ -90,8 +90,7 @@ func (a *Service) ChangeAccess(
 		reply, err = query()
 		return err
 	})
-	// A driver that runs an older release redacts its reply. In that case, the full list arrives in
-	// the reply to this node's next report.
+	// A redacted list must never be enforced.
 	if err == nil && access.Complete(reply.GetList()) {
 		a.cfg.Node.ApplyAccess(reply.GetList())
 	}

@@ -158,5 +158,5 @@ func lapsedText(s *adminpb.NodeStatus, self ids.NodeID) string {
 		s.GetNode().GetAddress(), self, lapsedSuffix)
 }
 
-// lapsedSuffix ends every lapsedText. Older nodes match it.
+// lapsedSuffix ends every lapsedText.
 const lapsedSuffix = ": support between them has lapsed"

@@ -232,11 +232,10 @@ func (a *Service) verifyUnreachable(
 	return led
 }
 
-// ProblemStarting is in a node's local status until it is ready. Older nodes match its text.
+// ProblemStarting is in a node's local status until it is ready.
 const ProblemStarting = "this node is starting"
 
-// ProblemDiskFull is in a node's local status while writes wait for disk space. Older nodes match
-// its text.
+// ProblemDiskFull is in a node's local status while writes wait for disk space.
 const ProblemDiskFull = "writes nothing, its disk is full: free space there, no restart is needed"
 
 // mergeLocalStatus updates s, the driver's view of a node, with the status that the node itself

@@ -216,7 +216,6 @@ func (a *Service) statusWithoutDriver(
 	a.explainRefused(reply)
 	kind, why := finding.NoDriver, failure.Error()
 	if a.systemQuorumLost(absent) {
-		// Released tools match this text.
 		kind, why = finding.QuorumLost, "most of the nodes on which it could run do not answer"
 	}
 	a.cfg.Logger.Debug("the placement driver does not answer", "error", failure)

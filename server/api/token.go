@@ -110,8 +110,7 @@ func (s *Server) decodeRetry(text string) (r clienthook.Retry, err error) {
 	return r, nil
 }
 
-// encodeVerified encodes a verified snapshot as a key. A node of release 0.4.0 accepts that as a
-// reservation without a ticket, and validates the commit as usual.
+// encodeVerified encodes a verified snapshot as the only key of a token without a ticket.
 func encodeVerified(r clienthook.Retry) []byte {
 	b := protowire.AppendVarint(kv.UserKey(nil, nil), uint64(r.Snapshot))
 	for _, span := range r.Current {

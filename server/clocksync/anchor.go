@@ -19,10 +19,9 @@ type Anchor struct {
 	Skipped  int64  `json:"skipped"`   // total of the steps that moved expiries
 	Slowed   int64  `json:"slowed"`    // when the cluster time last ran slow
 
-	// Release 0.4.0 ignores these fields and drops them, which puts more times in doubt.
 	SkewedSince int64       `json:"skewed_since,omitempty"` // start of the present skew, or 0
 	Doubts      hlc.Periods `json:"doubts,omitempty"`       // see doubt.go
-	Tracked     bool        `json:"tracked,omitempty"`      // false if 0.4.0 saved the anchor
+	Tracked     bool        `json:"tracked,omitempty"`      // see migrate.go
 }
 
 // floor returns a time that the cluster has certainly reached: the time at which this node wrote
@@ -35,7 +34,8 @@ func (a *Agreement) floor() int64 {
 // false if it relies on the system clock for the downtime.
 func (a *Agreement) estimate() (wall int64, measured bool) {
 	anchor, floor, system := a.anchor.Load(), a.floor(), a.clock.Real()
-	// The bound can contradict the anchor: release 0.3.0 may have run since it was saved.
+	// The bound can contradict the anchor: a release without anchors may have run since it was
+	// saved.
 	possible := func(wall int64) bool { return millis(floor-wall) <= MaxOffset }
 	boot, uptime := a.clock.Boot()
 	wall = anchor.BootedAt + uptime.Milliseconds()

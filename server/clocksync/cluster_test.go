@@ -23,7 +23,6 @@ type machine struct {
 	c      *cluster
 	wrong  time.Duration // error of the system clock
 	booted time.Duration
-	old    bool // votes like release 0.3.0
 
 	bound  hlc.Timestamp
 	anchor Anchor
@@ -54,11 +53,7 @@ func (m *machine) poll() (votes []Vote) {
 		if peer == m || peer.a == nil {
 			continue
 		}
-		r := peer.a.Time()
-		if peer.old {
-			r = Reading{Wall: r.Wall, Synchronized: r.Synchronized}
-		}
-		votes = append(votes, NewVote(m.Wall(), m.Wall(), r))
+		votes = append(votes, NewVote(m.Wall(), m.Wall(), peer.a.Time()))
 	}
 	return votes
 }
@@ -100,7 +95,7 @@ func (c *cluster) run(d time.Duration) {
 			if m.a == nil {
 				continue
 			}
-			if !m.old && m.a.PollDue() {
+			if m.a.PollDue() {
 				c.must(m.a.Update(m.poll(), len(c.machines)))
 			}
 			c.must(m.a.SaveAnchor())
@@ -168,12 +163,9 @@ func TestClusterTimeSlowsDownOnlyOnAllNodesTogether(t *testing.T) {
 	last := c.machines[2]
 	c.set(-time.Minute, c.machines...)
 	c.run(defaultSlowAfter - time.Second)
-	last.old = true
-	c.run(time.Minute)
 	c.stop(false, last)
 	c.run(time.Minute)
 	c.wantGain(0, 0)
-	last.old = false
 	c.start(last)
 	c.run(defaultSlowAfter - time.Second)
 	c.wantGain(-2*maxSlewLag, 0)

@@ -46,7 +46,7 @@ func TestClusterTimeCatchesUpOnlyTogetherAndWithASmallSkew(t *testing.T) {
 	c.run(time.Minute)
 	c.wantGain(0, 0)
 	c.start(c.machines[2])
-	for range 60 { // like release 0.4.0, a paused node votes but does not catch up
+	for range 60 { // a paused node votes but does not catch up
 		c.machines[2].a.Pause(1)
 		c.run(time.Second)
 	}

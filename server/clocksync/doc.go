@@ -40,7 +40,7 @@
 // # Limits
 //
 // If all machines reboot and their clocks are set forward before any node starts, nothing can tell
-// that from downtime. The same holds for any restart of a majority that runs release 0.3.0.
+// that from downtime.
 //
 // # Rejected alternatives
 //
@@ -48,5 +48,5 @@
 //     are wrong together.
 //   - Running faster to make up a large skew: long TTLs would end early by all of it.
 //   - Stepping over a small skew: a lock with a TTL of a few seconds would end at once.
-//   - A second time scale for expiries: release 0.3.0 compares them with timestamps.
+//   - A second time scale for expiries: stored ones are compared with timestamps.
 package clocksync

@@ -28,16 +28,6 @@ func (a *Agreement) TimeOfDay() hlc.TimeOfDay {
 	return t
 }
 
-// addUntracked assumes the earliest possible start for the skews that release 0.4.0 saw. If one
-// counted from the upgrade, "flotilla clock advance" would cut short the TTLs set before it.
-func (a *Anchor) addUntracked() {
-	a.Doubts = a.Doubts.Covering(max(a.Stepped, a.Slowed))
-	if !a.Tracked && a.Lead != 0 {
-		a.SkewedSince = a.Stepped + 1 // the first poll clears it if only this clock is wrong
-	}
-	a.Tracked = true
-}
-
 // maxSlowed returns the most that slewing can have held the clock back between two of its readings.
 func maxSlowed(from, to int64) int64 { return (to - from) / (slewDivisor - 1) }
 

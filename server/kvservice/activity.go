@@ -89,7 +89,7 @@ func (p *pending) record(r *kv.Response) *kv.Response {
 }
 
 // withStages puts the stages of a forwarded etcd request in its response's Message, which is
-// otherwise empty after a success, and which earlier releases then ignore.
+// otherwise empty after a success.
 func (p *pending) withStages(r *kv.Response, now time.Duration) *kv.Response {
 	if v := p.request.Verb; r.Code != kv.CodeOK || v != kv.VerbRun && v != kv.VerbAsk {
 		return r

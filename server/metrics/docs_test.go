@@ -53,8 +53,8 @@ func TestEveryMetricIsDocumented(t *testing.T) {
 	}
 }
 
-// Dashboards and alerts depend on the names, types and labels of every release.
-func TestMetricsOfEachReleaseAreStillServed(t *testing.T) {
+// Dashboards and alerts depend on the names, types and labels of the previous release.
+func TestMetricsOfThePreviousReleaseAreStillServed(t *testing.T) {
 	t.Parallel()
 	served := map[string]bool{}
 	for _, m := range explainedMetrics(t) {

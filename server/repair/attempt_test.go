@@ -177,7 +177,6 @@ func TestNothingChangesWithoutAnExplicitYes(t *testing.T) {
 		canServe bool
 		reason   string
 	}{
-		"older release":     {code: codes.Unimplemented, reason: "upgrade it"},
 		"another cluster":   {code: codes.FailedPrecondition, reason: "peer:1"},
 		"impossible":        {decision: impossible, reason: "IMPOSSIBLE"},
 		"unsafe, can serve": {decision: unsafe, canServe: true, reason: "UNSAFE"},

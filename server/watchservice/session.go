@@ -86,7 +86,6 @@ type watch struct {
 	idle    *membudget.Watch
 
 	start, end []byte
-	inParts    bool // see kv.FlagParts
 	backup     bool // see kv.FlagBackup
 
 	// Guarded by session.mu.
@@ -163,13 +162,16 @@ func (s *Session) enter(r *kv.Request) *watch {
 	s.highest = max(s.highest, r.ID)
 	x := &watch{
 		session: s, id: r.ID, user: s.userOf(r), start: r.Key, end: r.End, credit: r.Credit(),
-		inParts: r.Flags&kv.FlagParts != 0, backup: r.Flags&kv.FlagBackup != 0,
+		backup: r.Flags&kv.FlagBackup != 0,
 	}
 	perStream, perNode := s.limits.get()
 	bad := x.authorize()
 	switch {
 	case bad != nil:
 		s.refuseWatch(bad)
+		return nil
+	case r.Flags&kv.WatchFlags != kv.WatchFlags:
+		s.refuseLocked(r.ID, kv.CodeInvalid, "this client is too old to watch keys: upgrade it to release 0.7.0 or later")
 		return nil
 	case repeated:
 		s.refuseLocked(r.ID, kv.CodeInvalid, "watch IDs must increase")
@@ -378,14 +380,9 @@ func (s *Session) Fill() (list []kv.Response) {
 		out.ID = x.id
 		n := out.Size()
 		size += n
-		switch {
-		case x.inParts && n > targetFrame && len(out.Rows) > 0:
+		if n > targetFrame && len(out.Rows) > 0 {
 			list = appendParts(list, &out)
-		case n > kv.MaxFrameBytes-kv.FrameOverhead:
-			out = kv.Response{ID: x.id, Code: kv.CodeTooLarge, Message: fmt.Sprintf(
-				"the next batch of changes is %d bytes, more than this client accepts in one response: upgrade the client", n)}
-			fallthrough
-		default:
+		} else {
 			list = append(list, out)
 		}
 		if out.Code != kv.CodeOK {

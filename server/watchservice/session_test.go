@@ -1,6 +1,7 @@
 package watchservice
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
@@ -16,7 +17,7 @@ func TestWatchChecksKeysAndLimits(t *testing.T) {
 	s := NewSession(nil, &Limits{}, func() {})
 	refuse := func(id uint64, start, end []byte, code kv.Code) {
 		t.Helper()
-		s.Handle(&kv.Request{Verb: kv.VerbWatch, ID: id, Key: start, End: end, Flags: kv.FlagNewWatch})
+		s.Handle(&kv.Request{Verb: kv.VerbWatch, ID: id, Key: start, End: end, Flags: kv.WatchFlags | kv.FlagNewWatch})
 		list := s.Fill()
 		if len(list) != 1 || list[0].ID != id || list[0].Code != code || list[0].Message == "" {
 			t.Errorf("[%x, %x): %+v", start, end, list)
@@ -40,6 +41,19 @@ func TestWatchChecksKeysAndLimits(t *testing.T) {
 	refuse(21, user, end, kv.CodeTooLarge)
 }
 
+func TestAWatchOfAnOldClientIsRefused(t *testing.T) {
+	t.Parallel()
+	s := NewSession(nil, &Limits{}, func() {})
+	for id, flags := range []uint8{0, kv.FlagInstant} {
+		s.Handle(&kv.Request{
+			Verb: kv.VerbWatch, ID: uint64(id + 1), Flags: flags, Key: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix},
+		})
+		if list := s.Fill(); len(list) != 1 || list[0].Code != kv.CodeInvalid || !strings.Contains(list[0].Message, "upgrade") {
+			t.Errorf("flags %b: %+v", flags, list)
+		}
+	}
+}
+
 // A backup watches every range, and one node may lead all of its replicas.
 func TestTheLimitsAllowAWatchOfEveryReplica(t *testing.T) {
 	t.Parallel()
@@ -55,7 +69,7 @@ func TestTheLimitsAllowAWatchOfEveryReplica(t *testing.T) {
 func TestProgressFollowsTheRefusalsOfItsWatches(t *testing.T) {
 	t.Parallel()
 	s := NewSession(nil, &Limits{}, func() {})
-	s.Handle(&kv.Request{Verb: kv.VerbWatch, ID: 1, Key: []byte{0}, End: []byte{1}})
+	s.Handle(&kv.Request{Verb: kv.VerbWatch, ID: 1, Flags: kv.WatchFlags, Key: []byte{0}, End: []byte{1}})
 	s.Handle(&kv.Request{Verb: kv.Verb(99), ID: 2})
 	if list := s.Fill(); len(list) != 2 || list[1].Code != kv.CodeUnknownVerb {
 		t.Errorf("%+v", list)
@@ -83,7 +97,7 @@ func TestOnlyAdministratorsMayWatchForABackup(t *testing.T) {
 		s.caller = guard.Caller(user, nil, func() int64 { return 0 })
 		for i, start := range []byte{kv.SystemPrefix, kv.KeyspacePrefix, kv.UserPrefix} {
 			s.Handle(&kv.Request{
-				Verb: kv.VerbWatch, ID: uint64(i + 1), Flags: kv.FlagBackup | kv.FlagNewWatch,
+				Verb: kv.VerbWatch, ID: uint64(i + 1), Flags: kv.WatchFlags | kv.FlagBackup | kv.FlagNewWatch,
 				Key: []byte{start}, End: []byte{kv.EndPrefix},
 			})
 			if got := s.Fill(); len(got) != 1 || got[0].Code != want {

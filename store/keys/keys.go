@@ -77,25 +77,23 @@ const (
 	NodePosition          = 'q'
 	NodeSlot              = 's'
 
-	RangeTombstone    = 0x01
-	RangeLogEnd       = 0x02
-	rangeOwnStart     = 0x10 // first key that belongs to a single replica
-	RangeDescriptor   = 0x10
-	RangeApplied      = 0x11
-	RangeTerms        = 0x12
-	RangeDivergence   = 0x13
-	RangeIngested     = 0x14
-	RangeCheckpoint   = 0x15
-	RangeMark         = 0x16
-	RangeHardState    = 0x20
-	RangeTruncated    = 0x21
-	RangeLegacyLog    = 0x22
-	rangeLegacyLogEnd = 0x23
-	RangeOwnEnd       = 0xff
+	RangeTombstone  = 0x01
+	RangeLogEnd     = 0x02
+	rangeOwnStart   = 0x10 // first key that belongs to a single replica
+	RangeDescriptor = 0x10
+	RangeApplied    = 0x11
+	RangeTerms      = 0x12
+	RangeDivergence = 0x13
+	RangeIngested   = 0x14
+	RangeCheckpoint = 0x15
+	RangeMark       = 0x16
+	RangeHardState  = 0x20
+	RangeTruncated  = 0x21
+	RangeLegacyLog  = 0x22
+	RangeOwnEnd     = 0xff
 
 	sentinel     = 0x00
-	rangeKeyLen  = 1 + 8 + 1 + 1 // prefix, range, sub-byte, sentinel
-	logKeyLen    = rangeKeyLen + 8
+	rangeKeyLen  = 1 + 8 + 1 + 1   // prefix, range, sub-byte, sentinel
 	minRawPrefix = PrefixTxnRecord // lowest first byte that a replicated write may have
 )
 
@@ -137,14 +135,6 @@ func Range(r ids.RangeID, sub byte) []byte {
 	return k
 }
 
-// DecodeLog returns the index in a log entry key that the first release wrote.
-func DecodeLog(k []byte) (index ids.Index, ok bool) {
-	if len(k) != logKeyLen || k[0] != PrefixRange || k[9] != RangeLegacyLog || k[18] != sentinel {
-		return 0, false
-	}
-	return ids.Index(binary.BigEndian.Uint64(k[10:18])), true
-}
-
 // DecodeRange returns the range ID and sub-byte of a range-ID key.
 func DecodeRange(k []byte) (r ids.RangeID, sub byte, ok bool) {
 	if len(k) < rangeKeyLen || k[0] != PrefixRange {
@@ -162,11 +152,6 @@ func AllRanges() Span { return Span{Engine(PrefixRange), Engine(PrefixRange + 1)
 // OwnSpan returns the span of a replica's range-ID records, excluding its tombstone.
 func OwnSpan(r ids.RangeID) Span {
 	return Span{Range(r, rangeOwnStart), Range(r, RangeOwnEnd)}
-}
-
-// LogSpan returns the span in which the first release stored a range's log entries.
-func LogSpan(r ids.RangeID) Span {
-	return Span{Range(r, RangeLegacyLog), Range(r, rangeLegacyLogEnd)}
 }
 
 // Spaces returns the spaces in which a range owns an interval of keys, in engine order.

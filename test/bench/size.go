@@ -181,7 +181,7 @@ func (r *sizeRun) copied() float64 {
 func (r *sizeRun) copiedBy(n *testcluster.Node) float64 {
 	snapshots, err := n.Metric("flotilla_snapshot_sent_bytes_total")
 	r.b.must(err)
-	entries, _ := n.Metric("flotilla_raft_catch_up_sent_bytes_total") // release 0.4.0 lacks it
+	entries, _ := n.Metric("flotilla_raft_catch_up_sent_bytes_total")
 	return snapshots + entries
 }
 

@@ -139,7 +139,7 @@ func (b *bench) versusEtcd(flotilla *store, data string, loads []string, concurr
 }
 
 // The previous release, which is the default of -other.
-const previousCommit, previousName = "7d7a58b5", "v0.6.0"
+const previousCommit, previousName = "155d1fb2", "v0.7.0"
 
 // otherBuild returns the directory and the name of the binaries that -other selects.
 func (b *bench) otherBuild() (other, name string) {

@@ -131,20 +131,16 @@ func putWithNewConnections(t *testing.T, certs, user, url string) {
 	})
 }
 
-// The replies are those of a cluster in which n2 reports no closed connections and no error rate.
-func TestAMemberIsToldWhenOnlyOpenConnectionsAreCounted(t *testing.T) {
+func TestAMemberIsToldWhenTheirRequestsFail(t *testing.T) {
 	b := openConsole(t, "/")
 	b.prepare(`{
 		'/api/status': () => Response.json({error: 'denied', kind: 'denied'}, {status: 403}),
-		'/api/activity/clients': () => ({open_connections_only: [2],
+		'/api/activity/clients': () => ({clients: [],
 			users: [{user: 'ann', label: 'ann', connections: 1, watches: 0, requests_per_second: 4,
-				errors_per_second: 0, bytes_in_per_second: 0, bytes_out_per_second: 0}],
-			clients: [{id: 'a', errors: (window.n = (window.n ?? 0) + 1), requests: 4 * n}]}),
+				errors_per_second: 1, bytes_in_per_second: 0, bytes_out_per_second: 0}]}),
 	}`)
 	b.visit("/")
-	b.waitText(".notice", "cover only open connections on n2")
 	b.waitText(".verdict", "25% of your requests fail")
-	b.screenshot("member-overview-older")
 }
 
 func TestNodeSaysHowToOpenTheConsole(t *testing.T) {

@@ -25,12 +25,12 @@ func TestDebugReadsTheDirectoriesOfEachRelease(t *testing.T) {
 			root := t.TempDir()
 			unpack(t, filepath.Join(releasedDir, release, end, "data.tar.gz"), root)
 			dir := filepath.Join(root, "n1")
-			before := directoryContents(t, dir)
+			before, key := directoryContents(t, dir), storeKeyFlags(release+"/"+end)
 			for line, want := range map[string]string{
 				"check": "OK  n1", "ranges": "n1,n2,n3", "log --keys": `"user/150"`, "keys user/150": `"user/150"`,
 				"export " + filepath.Join(root, "backup"): "rows",
 			} {
-				r := runDebug(t, dir, strings.Fields(line)...)
+				r := runDebug(t, dir, append(strings.Fields(line), key...)...)
 				if r.Code != 0 || r.Stderr != "" || !strings.Contains(r.Stdout, want) {
 					t.Errorf("%s: %s: exit code %d, want %q:\n%.500s%s", end, line, r.Code, want, r.Stdout, r.Stderr)
 				}

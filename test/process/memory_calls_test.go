@@ -83,7 +83,7 @@ func (r *memoryRig) nativeCalls() (all []largeCall) {
 	add("conflict", wantData, onEachKey(kv.Request{Verb: kv.VerbCompareAndSwap, Expect: kv.ExpectAbsent})...)
 	add("add", wantData, onEachKey(kv.Request{Verb: kv.VerbAdd, Value: []byte("1")})...)
 	add("watch", wantData, onEachKey(kv.Request{
-		Verb: kv.VerbWatch, End: end, Timestamp: hlc.Timestamp(r.began), Limit: 4 << 20,
+		Verb: kv.VerbWatch, Flags: kv.WatchFlags, End: end, Timestamp: hlc.Timestamp(r.began), Limit: 4 << 20,
 	})...)
 	add("put", wantSuccess, put)
 	add("proxied put", wantSuccess, put)

@@ -135,7 +135,7 @@ printf '%s\n' FLOTILLA_LISTEN=10.0.0.3:7002 FLOTILLA_INIT=true >>/etc/flotilla/n
 systemctl enable --now flotilla-node
 flotilla health --wait 60s
 flotilla kv put written before`)
-	upgrade := g.blocks("upgrades.md", "Upgrading")[0]
+	upgrade := g.blocks("upgrades.md", "From 0.7.0")[0]
 	rollBack := strings.Replace(g.blocks("upgrades.md", "Rolling back")[0], "OLDER.deb", "old/*.deb", 1)
 	const check = `flotilla kv get written
 cmp /usr/bin/flotilla-node /proc/$(systemctl show -P MainPID flotilla-node)/exe

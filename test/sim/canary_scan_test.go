@@ -11,7 +11,7 @@ import (
 
 func withQueues(seed uint64) Options {
 	o := baseOptions(seed)
-	o.Queues, o.Txns.Late, o.Pieces = true, false, 512
+	o.Queues, o.Pieces = true, 512
 	return o
 }
 

@@ -46,7 +46,7 @@ func TestPlantedSplitBugIsCaught(t *testing.T) {
 
 func withGateways(seed uint64) Options {
 	o := baseOptions(seed)
-	o.Gateways, o.Txns.Late = 3, false
+	o.Gateways = 3
 	return o
 }
 

@@ -38,12 +38,9 @@ func (p *timePoll) query(m *node) {
 	}
 	sent := n.physical.Wall()
 	n.sim.net.call(n, m, func(reply func(func())) {
-		r, current := m.agreement.Time(), n.sim.options.Corrections
-		if !current {
-			r = clocksync.Reading{Wall: r.Wall, Synchronized: r.Synchronized}
-		}
+		r := m.agreement.Time()
 		reply(func() {
-			late := current && n.physical.Wall()-sent > clocksync.QueryTimeout.Milliseconds()
+			late := n.physical.Wall()-sent > clocksync.QueryTimeout.Milliseconds()
 			if !p.closed && !late {
 				p.votes[m] = clocksync.NewVote(sent, n.physical.Wall(), r)
 				p.onVote()

@@ -27,8 +27,7 @@ type Options struct {
 	ReadPauses            float64       // probability that a read is suspended before a step
 	TornWrites            float64       // probability that a crash tears a journal write
 	Freezes               bool          // machines freeze together with their clocks
-	// All wall clocks are set together; needs ClockPolls. Without it, nodes vote like release
-	// 0.3.0.
+	// All wall clocks are set together; needs ClockPolls.
 	Corrections bool
 	// synchronized nodes keep polling their peers for the time
 	ClockPolls bool
@@ -45,7 +44,7 @@ type Options struct {
 	Expiry     bool      // clients create, renew and read keys with short TTLs
 	Queues     bool      // clients share a queue, and send etcd transactions that scan
 	Spans      bool      // clients scan and delete a span of many small ranges
-	Backups    bool      // a continuous backup runs; needs Txns.Late to be false
+	Backups    bool      // a continuous backup runs
 	Trace      io.Writer // receives the trace; may be nil
 	Logs       bool      // the trace includes the nodes' logs
 	Pieces     int       // divisor for entry and page sizes; 0 keeps the defaults
@@ -66,9 +65,6 @@ func deriveFeatures(seed uint64) Options {
 	o, r := baseOptions(seed), stream(seed, concernFeatures)
 	o.TornWrites = r.Float64()
 	o.Expiry, o.Modes = chance(r, 0.4), chance(r, 0.25)
-	if o.Txns.Late {
-		return o // the other features need their cluster version from the start
-	}
 	if chance(r, 0.4) {
 		o.Gateways = 3
 	}
@@ -90,7 +86,7 @@ func deriveFeatures(seed uint64) Options {
 // withBackups adds a backup and a keyspace to a run. It has fewer clients and is shorter, because
 // reading all stores for the comparison takes time.
 func withBackups(o Options) Options {
-	o.Backups, o.Creators, o.Txns.Late = true, max(o.Creators, 1), false
+	o.Backups, o.Creators = true, max(o.Creators, 1)
 	o.Duration, o.Clients, o.Txns.Clients = 30*time.Second, 2, 2
 	return o
 }
@@ -124,7 +120,7 @@ func baseOptions(seed uint64) Options {
 	o.derivePlacement(stream(seed, concernPlacement))
 	r = stream(seed, concernTxnOptions)
 	o.Txns = Transacting{
-		Clients: 2 + r.IntN(3), Think: between(r, 5, 150) * time.Millisecond, Late: chance(r, 0.15),
+		Clients: 2 + r.IntN(3), Think: between(r, 5, 150) * time.Millisecond,
 		Deaths: 0.1 * r.Float64(), Reservations: seed%2 == 0,
 	}
 	if chance(r, 0.5) {
@@ -136,12 +132,6 @@ func baseOptions(seed uint64) Options {
 	if chance(r, 0.4) {
 		o.Txns.Mishaps = TargetedFaults(r.Uint32()) & AllTargetedFaults
 		o.Txns.TargetedFaultEvery = between(r, 1000, 6000) * time.Millisecond
-	}
-	switch r.IntN(5) {
-	case 0:
-		o.Txns.FinalizeAt = never
-	case 1:
-		o.Txns.FinalizeAt = between(r, 0, o.Duration)
 	}
 	if r = stream(seed, concernSession); chance(r, 0.6) {
 		o.Sessions = 1 + r.IntN(3)

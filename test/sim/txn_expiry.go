@@ -15,13 +15,6 @@ type expiringPair struct{ created bool }
 
 const firstOfPair, secondOfPair = "k/1/e", "n/9/e"
 
-// enabled reports whether all nodes store a lock's TTL. A clock correction rewrites the keys one
-// at a time.
-func (*expiringPair) enabled(s *Sim) bool {
-	return s.txnsAllowed && !s.options.Corrections &&
-		s.loop.now-2*finalizeSpread > s.options.Txns.FinalizeAt
-}
-
 // usePair changes the pair in one of three ways, and then compares its expiries.
 func (t *transactor) usePair() {
 	s, choice := t.s, t.rand.IntN(3)

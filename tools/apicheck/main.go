@@ -1,12 +1,12 @@
 //go:build ignore
 
-// Apicheck compares the API of the public packages with that of each release, and fails on any
-// incompatible change. Run it from the module root:
+// Apicheck compares the API of the public packages with that of the previous release, and fails on
+// any incompatible change that is not listed. Run it from the module root:
 //
 //	go run -modfile=tools/tools.mod tools/apicheck/main.go
 //
 // With -write DIR -release COMMIT, it records the API of the module in DIR instead. Do this once
-// per release.
+// per release, and delete the record of the one before.
 //
 // The build tag keeps this file and its imports out of the main module.
 package main
@@ -23,6 +23,7 @@ import (
 	"log"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"golang.org/x/exp/apidiff"
@@ -32,6 +33,13 @@ import (
 
 // released contains a directory per release, with each package's compressed export data.
 const released = "tools/apicheck/released"
+
+// breaks lists the incompatible changes that the changelog announces, as this tool prints them.
+var breaks = []string{
+	"(*Client).Do: removed", "(*Client).Settle: removed", "(*Client).SettleSession: removed",
+	"(*Client).WatchRows: removed", "(*Client).WatchRowsWithPrevious: removed",
+	"OldestScanHold: removed", "ScanHolds: removed",
+}
 
 // publicPackages returns the packages with a stable API: the client, its test server and recipes,
 // the messages that client.Client.Admin exposes, and the stubs of the public API.
@@ -144,14 +152,14 @@ func compare(release string, current []*types.Package) error {
 		}
 		compared++
 		for _, change := range apidiff.Changes(before, p).Changes {
-			if !change.Compatible {
+			if !change.Compatible && !slices.Contains(breaks, change.Message) {
 				broken++
 				log.Printf("%s: %s", p.Path(), change.Message)
 			}
 		}
 	}
 	if broken > 0 {
-		return fmt.Errorf("%d changes are incompatible with release %s: keep the old API and add the new one alongside it",
+		return fmt.Errorf("%d changes are incompatible with release %s: keep the old API, or add each to the changelog and to breaks in tools/apicheck",
 			broken, release)
 	}
 	if recorded, err := os.ReadDir(filepath.Join(released, release)); len(recorded) != compared {

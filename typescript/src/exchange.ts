@@ -175,7 +175,6 @@ export class Exchange {
     };
     if (authorization) headers.Authorization = authorization;
     if (cluster) headers["Flotilla-Cluster"] = cluster;
-    // Nodes of release 0.4.0 would refuse the field max_bytes, but they ignore the header.
     if (maxBytes) headers["Flotilla-Max-Bytes"] = maxBytes;
     const options: https.RequestOptions = {
       agent,

@@ -1,8 +1,8 @@
 // What the calls of a client share: its targets, and the clusters that it has reached there.
 //
 // A promotion or a restore puts another cluster at the endpoints. The old one may have gone on
-// issuing versions, so each request names the cluster of its own. An empty ID is unknown: nodes up
-// to release 0.5.0 send none.
+// issuing versions, so each request names the cluster of its own. An empty ID is unknown, as when a
+// proxy drops the header.
 
 import { Credentials } from "./credentials.js";
 import { UndefinedOptions } from "./options.js";

@@ -137,8 +137,7 @@ export class WaitQueue {
 
   /**
    * Returns whether the ticket key ends with the holder's session. An oversized session ends in
-   * several transactions, so it may go before the holder's key, and clients up to release 0.6.0 then
-   * take the lock without deleting the fence.
+   * several transactions, so it may go before the holder's key.
    */
   isAttached(entry: Entry, ticketKey?: wire.Row): boolean {
     const tickets = ticketKey && decodeTickets(decodeRow(ticketKey));

@@ -215,7 +215,7 @@ func (c *Cluster) commit(rg *Range, r *kv.Request, out *kv.Response) {
 	}
 }
 
-// refresh ignores r.Checks, as release 0.3.0 does, so the client sends them one by one.
+// refresh validates none of r.Checks, so the client sends them again.
 func (c *Cluster) refresh(rg *Range, r *kv.Request, out *kv.Response) {
 	rg.Clock = max(rg.Clock, r.Timestamp, r.ExpectedVersion)
 	for k, l := range c.locks {

@@ -45,7 +45,7 @@ func (w *Watches) Handle(r *kv.Request) {
 			})
 			return
 		}
-		x.dormant = rg != nil && rg.Dormant && r.Flags&kv.FlagDormant != 0
+		x.dormant = rg != nil && rg.Dormant
 		w.list = append(w.list, x)
 	case kv.VerbWatchEnd:
 		w.list = slices.DeleteFunc(w.list, func(x *watch) bool { return x.id == r.ID })

@@ -99,9 +99,8 @@ func createBeside(target string, old os.FileInfo) (*OutFile, error) {
 }
 
 // TrimFinalNewline removes the file's last newline. It is for exports in which every value ends
-// with a carriage return, which would otherwise be mistaken for text with CRLF line endings. The
-// first release can read the file with or without the newline. If the target is written directly,
-// TrimFinalNewline does nothing, since more output may follow.
+// with a carriage return, which would otherwise be mistaken for text with CRLF line endings. If the
+// target is written directly, TrimFinalNewline does nothing, since more output may follow.
 func (o *OutFile) TrimFinalNewline() error {
 	if o.target == "" {
 		return nil

@@ -163,9 +163,9 @@ func (o *operation) wait(ctx context.Context, c *client.Client, keepAlive func()
 
 // fromOtherDriver reports whether the reply comes from a different placement driver instance
 // (tenure) than the one that started this command's operators. Operator IDs are not comparable
-// across tenures. Older releases do not send a tenure.
+// across tenures.
 func (o *operation) fromOtherDriver(r *adminpb.OperatorsReply) bool {
-	return o.driverTenure != 0 && r.GetTenure() != 0 && r.GetTenure() != o.driverTenure
+	return o.driverTenure != 0 && r.GetTenure() != o.driverTenure
 }
 
 // ownOperators returns the operators in a reply that this command started.

@@ -16,7 +16,7 @@ import (
 )
 
 // The commands of this package add figures from the nodes' activity records to their output. They
-// omit the figures if no node provides them, as in a cluster of an earlier release.
+// omit the figures if no node provides them.
 
 const (
 	// trafficTimeout limits the delay that these figures add to a command.

@@ -21,8 +21,8 @@ func UpgradeCommand(a *cli.App) *cobra.Command {
 	cmd := cli.Group(&cobra.Command{
 		Use:   "upgrade",
 		Short: "Finish an upgrade",
-		Long: `After an upgrade, nodes can go back to an earlier release until you use a feature that it lacks,
-or finalize the upgrade. flotilla status names the oldest release that they can go back to.`,
+		Long: `After an upgrade, nodes can go back to the previous release until you finalize the upgrade.
+flotilla status names the oldest release that they can go back to.`,
 	})
 	cmd.AddCommand(&cobra.Command{
 		Use:   "finalize",

@@ -69,7 +69,7 @@ func (k keyspaceClient) markRemoved(ctx context.Context) error {
 	now := &metapb.KeyspaceSettings{}
 	err := k.do(ctx, kv.VerbRun, kv.FlagDelete, &metapb.KeyspaceSettings{Removed: true}, now)
 	if err == nil && !now.GetRemoved() {
-		return errors.New("the keys were deleted, but the keyspace and its settings remain because a client wrote to it or its leader runs an older release: stop the client or upgrade the node, then run this command again")
+		return errors.New("the keys were deleted, but the keyspace and its settings remain because a client wrote to it: stop the client, then run this command again")
 	}
 	return err
 }

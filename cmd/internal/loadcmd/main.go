@@ -1,6 +1,5 @@
 // Package loadcmd implements flotilla-loadtest, which runs workloads against Flotilla or etcd.
-// Package loadtest describes what is measured and how. Both cmd/flotilla-loadtest and the older
-// cmd/loadtest build this command.
+// Package loadtest describes what is measured and how.
 package loadcmd
 
 import (

@@ -125,7 +125,7 @@ func lateWarning(s *planner.Survey) string {
 	if !s.Late() || p.GetBackup() == nil {
 		return ""
 	}
-	return fmt.Sprintf("The recovery began at %s. A key that a client has deleted since then comes back if its history is gone, which can happen under release 0.3.0, on a node that joined later, or for lack of space.",
+	return fmt.Sprintf("The recovery began at %s. A key that a client has deleted since then comes back if its history is gone, which can happen on a node that joined later, or for lack of space.",
 		formatMillis(hlc.Timestamp(p.GetStarted()).Wall()))
 }
 

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/ops/health"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -147,7 +148,8 @@ func (f *fakeAdmin) record(what string) func() {
 // progress returns the progress report of a node in the fake cluster.
 func progress(id uint64, s metapb.NodeStanding) *adminpb.NodeProgress {
 	return &adminpb.NodeProgress{Status: &adminpb.NodeStatus{
-		Node: &metapb.NodeDescriptor{NodeId: id, Address: "10.0.0.1:7001"}, Live: true, Standing: s,
+		Node: &metapb.NodeDescriptor{NodeId: id, Address: "10.0.0.1:7001", NewestVersion: uint64(version.Newest)},
+		Live: true, Standing: s,
 		Replicas: 100, Leaders: 30,
 	}}
 }

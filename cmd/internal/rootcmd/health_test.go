@@ -73,16 +73,3 @@ func TestAnInterruptedWaitForANodeFails(t *testing.T) {
 		cancel()
 	}
 }
-
-func TestHealthDoesNotWaitForACheckThatCannotPass(t *testing.T) {
-	t.Parallel()
-	f, s := threeNodes(t)
-	f.own = func(uint64) *adminpb.StatusReply { // the first release replies for itself
-		return &adminpb.StatusReply{AnsweredBy: 3, Ready: true}
-	}
-	s.want(cli.ExitOK, "", "health", "--wait", "1h")
-	code, _, errOut := s.run("", "health", "--wait", "1h", "--rollout")
-	if code != cli.ExitUnhealthy || !strings.Contains(errOut, "n3 runs release 0.1.0") {
-		t.Errorf("exit %d: %s", code, errOut)
-	}
-}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -97,7 +98,8 @@ func TestStatusShowsNodeSupport(t *testing.T) {
 	t.Parallel()
 	node := func(id uint64, support *adminpb.NodeSupport) *adminpb.NodeStatus {
 		return &adminpb.NodeStatus{
-			Node: &metapb.NodeDescriptor{NodeId: id}, Live: support != nil, Support: support,
+			Node: &metapb.NodeDescriptor{NodeId: id, NewestVersion: uint64(version.Newest)},
+			Live: support != nil, Support: support,
 		}
 	}
 	f, s := newFake(t)

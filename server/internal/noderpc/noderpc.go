@@ -24,7 +24,7 @@ const forwardedKey = "flotilla-hop"
 const Timeout = 3 * time.Second
 
 // WaitingToJoin is the message of the NotFound error with which a node that has no identity answers
-// every call. Releases up to 0.4.0 match its text.
+// every call.
 const WaitingToJoin = "waits to join a cluster itself"
 
 // IsForwarded reports whether another node forwarded the incoming call.

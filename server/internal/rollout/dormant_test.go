@@ -8,8 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// dormantCluster lists one dormant range for many. The other tests' driver folds nothing, like one
-// of release 0.6.0.
+// dormantCluster lists one dormant range for many.
 type dormantCluster struct {
 	fakeCluster
 	unconfirmed [3]uint32

@@ -52,6 +52,7 @@ func (w *wideCluster) ListRanges(
 		reply.Ranges = append(reply.Ranges, &adminpb.RangeInfo{Descriptor_: d, LeaderNode: leaderOf(id)})
 		start = d.End
 	}
+	reply.Folded = &adminpb.FoldedRanges{End: start}
 	return reply, nil
 }
 

@@ -191,8 +191,7 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []ownRange, err 
 			}
 			return nil, errGap
 		}
-		var gap bool
-		if next, gap = coveredBy(page, next); gap && !skipGaps {
+		if next = page.GetFolded().GetEnd(); page.GetFolded().GetGap() && !skipGaps {
 			return nil, errGap
 		}
 		for _, r := range page.GetRanges() {
@@ -215,18 +214,6 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []ownRange, err 
 		}
 	}
 	return own, nil
-}
-
-// coveredBy returns where a page that was requested from start ends, and whether it has a gap.
-func coveredBy(page *adminpb.ListRangesReply, start []byte) (end []byte, gap bool) {
-	if folded := page.GetFolded(); folded != nil {
-		return folded.GetEnd(), folded.GetGap()
-	}
-	for _, r := range page.GetRanges() {
-		gap = gap || bytes.Compare(r.GetDescriptor_().GetStart(), start) > 0
-		start = r.GetDescriptor_().GetEnd()
-	}
-	return start, gap
 }
 
 // checkSpare checks that a range can spare a node.

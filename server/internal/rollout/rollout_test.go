@@ -59,7 +59,11 @@ func (f *fakeCluster) info() *adminpb.RangeInfo {
 func (f *fakeCluster) ListRanges(
 	context.Context, *adminpb.ListRangesRequest,
 ) (*adminpb.ListRangesReply, error) {
-	return &adminpb.ListRangesReply{Ranges: []*adminpb.RangeInfo{f.info()}}, nil
+	d := f.info().GetDescriptor_()
+	return &adminpb.ListRangesReply{
+		Ranges: []*adminpb.RangeInfo{f.info()},
+		Folded: &adminpb.FoldedRanges{End: d.GetEnd(), Gap: d.GetStart()[0] != kv.SystemPrefix},
+	}, nil
 }
 
 // Applied lets the leader apply an entry per millisecond, and the followers trail it by 50.

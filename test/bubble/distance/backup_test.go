@@ -85,7 +85,7 @@ var _ = register("restored-keyspaces",
 				c.lead(2, "")
 			})
 			return func() {
-				out := c.flotilla("", "restore", "--replace", "--yes", "-o", "json", "--backup", dir)
+				out := c.flotilla("", "restore", "--replace", "-o", "json", "--backup", dir)
 				list := c.field(out, "keyspaces").([]any)
 				c.equal("the number of keyspaces", len(list), n)
 				for i, k := range list {
@@ -156,7 +156,7 @@ func (c *cluster) restore(keys [][]byte, flags ...string) func() {
 		c.must(result.Err)
 	}
 	return func() {
-		out := c.flotilla("", append([]string{"restore", "--replace", "--yes", "-o", "json"}, flags...)...)
+		out := c.flotilla("", append([]string{"restore", "--replace", "-o", "json"}, flags...)...)
 		c.equal("the number of written keys", c.field(out, "written"), len(keys))
 	}
 }

@@ -86,7 +86,7 @@ var _ = register("commands",
 		prepare: func(c *cluster, n int) func() {
 			c.wide(n)
 			return warmed(func() { // the first change raises the cluster version
-				c.flotilla("", "mode", "read-only", "--yes")
+				c.flotilla("", "mode", "read-only")
 				c.flotilla("", "mode", "read-write")
 			})
 		},

@@ -67,7 +67,7 @@ var _ = register("standby-commands",
 			p := c.newPair(n)
 			c.nearby(func() { p.follow(); c.lead(2, "") })
 			return func() {
-				c.prints("standby promote --yes --backup "+p.dir+" --from "+p.primary.Endpoints(), "no write is lost", 1)
+				c.prints("standby promote --backup "+p.dir+" --from "+p.primary.Endpoints(), "no write is lost", 1)
 				p.kill()
 			}
 		},
@@ -109,7 +109,7 @@ func (c *cluster) newPair(n int) *pair {
 
 // follow starts flotilla standby run, and waits until it has copied the backup and follows its log.
 func (p *pair) follow() {
-	standby := p.c.start(p.c.site, p.c.w.Clients, "standby", "run", "--replace", "--yes", "--backup", p.dir)
+	standby := p.c.start(p.c.site, p.c.w.Clients, "standby", "run", "--replace", "--backup", p.dir)
 	p.processes = append(p.processes, standby)
 	p.c.awaitOutput(standby, "following the backup", 1)
 }

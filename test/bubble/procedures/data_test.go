@@ -33,14 +33,14 @@ func TestBackupRestoreAndPromotion(t *testing.T) {
 
 		w.step("promote a standby")
 		agent := a.start("backup", "run", backup)
-		standby := b.start("standby", "run", backup, "--replace", "--yes")
+		standby := b.start("standby", "run", backup, "--replace")
 		for b.Mode().GetStandby().GetApplied() == 0 {
 			if time.Sleep(time.Second); !standby.Running() || time.Since(w.began) > 5*time.Minute {
 				w.t.Fatalf("the standby has no copy:\n%s\nThe agent logged:\n%s", standby.Log(), agent.Log())
 			}
 		}
 		a.check(app)
-		b.run("standby", "promote", backup, "--from", a.Endpoints(), "--yes")
+		b.run("standby", "promote", backup, "--from", a.Endpoints())
 		app.stop()
 		w.must(standby.Wait())
 		b.awaitHealth()

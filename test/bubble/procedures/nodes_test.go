@@ -13,9 +13,12 @@ import (
 	"github.com/flotilla-kv/flotilla/test/bubble"
 )
 
+// nextVersion is the cluster version of a release to come.
+const nextVersion = version.Newest + 1
+
 func TestTheLifeOfACluster(t *testing.T) {
 	atEachDistance(t, func(w *world) {
-		newest := version.Newest - 1
+		newest := version.Newest
 		c := w.cluster("a", 1, func(cfg *server.Config) { cfg.Newest = newest })
 		app := c.startApplication()
 		for _, p := range []struct {
@@ -23,7 +26,7 @@ func TestTheLifeOfACluster(t *testing.T) {
 			run  func()
 		}{
 			{"join", c.grow},
-			{"upgrade", func() { newest = version.Newest; c.upgrade() }},
+			{"upgrade", func() { newest = nextVersion; c.upgrade() }},
 			{"reboot", c.reboot},
 			{"drain", c.drain},
 			{"renew the certificates", c.renew},
@@ -40,15 +43,15 @@ func TestTheLifeOfACluster(t *testing.T) {
 
 func TestAFinalizedUpgradeSurvivesTheLossOfTheQuorum(t *testing.T) {
 	atEachDistance(t, func(w *world) {
-		newest := version.Newest - 1
+		newest := version.Newest
 		c := w.cluster("a", 3, func(cfg *server.Config) { cfg.Newest = newest })
-		newest = version.Newest
+		newest = nextVersion
 		c.upgrade()
 		c.Kill()
 		for _, n := range c.Nodes { // alone, a node knows only the version on its disk
 			n.Launch()
 			time.Sleep(5 * time.Second)
-			want := fmt.Sprintf("(cluster version %d)", version.Newest)
+			want := fmt.Sprintf("(cluster version %d)", nextVersion)
 			if status := c.output("status", "--certs", n.Certs); !strings.Contains(status, want) {
 				w.t.Errorf("want %q in the status of %s:\n%s", want, n.IP(), status)
 			}
@@ -83,7 +86,7 @@ func (c cluster) upgrade() {
 		n.Restart()
 		c.awaitHealth()
 	}
-	want := fmt.Sprintf("(cluster version %d)", version.Newest)
+	want := fmt.Sprintf("(cluster version %d)", nextVersion)
 	if output := c.run("upgrade", "finalize"); !strings.Contains(output, want) {
 		c.t.Fatalf("finalizing printed %q, want %q", output, want)
 	}

@@ -1,117 +1,18 @@
 package rpc
 
 import (
-	"encoding/binary"
-	"fmt"
 	"reflect"
 	"strings"
 	"testing"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
-
-// releasedReader decodes Raft messages by the rules of the first release, which rejects a frame,
-// and closes the stream, on any unknown bit. It is independent of the decoder and must never
-// change.
-type releasedReader struct{ b []byte }
-
-func (r *releasedReader) take(n int) []byte {
-	if n > len(r.b) {
-		panic(fmt.Sprintf("%d bytes wanted, %d left", n, len(r.b)))
-	}
-	v := r.b[:n]
-	r.b = r.b[n:]
-	return v
-}
-
-func (r *releasedReader) number() uint64 {
-	v, n := binary.Uvarint(r.b)
-	if n <= 0 {
-		panic("no number")
-	}
-	r.b = r.b[n:]
-	return v
-}
-
-// messages returns the number of messages in a payload, or the reason for rejecting it.
-func (r *releasedReader) messages() (count int, err error) {
-	defer func() {
-		if reason := recover(); reason != nil {
-			err = fmt.Errorf("refused: %v", reason)
-		}
-	}()
-	count = int(binary.LittleEndian.Uint32(r.take(4)))
-	for range count {
-		r.message()
-	}
-	if len(r.b) > 0 {
-		panic(fmt.Sprintf("%d bytes are left", len(r.b)))
-	}
-	return count, nil
-}
-
-func (r *releasedReader) message() {
-	r.number() // range
-	parts := r.take(1)[0]
-	if parts&0x80 != 0 {
-		panic(fmt.Sprintf("unknown parts %08b", parts))
-	}
-	for _, p := range []struct{ bit, numbers int }{{1, 1}, {2, 1}, {4, 2}, {5, 2}, {6, 1}} {
-		if parts&(1<<p.bit) != 0 {
-			for range p.numbers {
-				r.number()
-			}
-		}
-	}
-	if parts&1 != 0 {
-		r.raft()
-	}
-}
-
-func (r *releasedReader) raft() {
-	fields := binary.LittleEndian.Uint16(r.take(2))
-	if fields>>14 != 0 {
-		panic(fmt.Sprintf("unknown raft fields %016b", fields))
-	}
-	for bit := range 9 { // type and eight numbers
-		if fields&(1<<bit) != 0 {
-			r.number()
-		}
-	}
-	if fields&(1<<11) != 0 {
-		r.take(int(r.number())) // context
-	}
-	if fields&(1<<12) != 0 {
-		if err := proto.Unmarshal(r.take(int(r.number())), &raftpb.Snapshot{}); err != nil {
-			panic(err)
-		}
-	}
-	if fields&(1<<13) != 0 {
-		for range r.number() {
-			r.entry()
-		}
-	}
-}
-
-func (r *releasedReader) entry() {
-	flags := r.take(1)[0]
-	if flags&(1<<3|1<<4) == 1<<3 {
-		r.number() // term
-	}
-	if flags&(1<<5|1<<6) == 1<<5 {
-		r.number() // index
-	}
-	if flags&(1<<7) != 0 {
-		r.take(int(r.number()))
-	}
-}
 
 // withField returns a message with only its i-th field set. It uses reflection, so new fields are
 // tested automatically.
@@ -167,24 +68,10 @@ func TestEveryMessageFieldIsEncoded(t *testing.T) {
 	}
 }
 
-func TestPartsThatAPeerDoesNotReadAreLeftOut(t *testing.T) {
-	t.Parallel()
-	m := multiraft.Message{Range: 3, Truncate: 4, Ask: 5}
-	without, err := appendMessage(nil, &m, messageParts(&m)&^partAsk)
-	if err != nil {
-		t.Fatal(err)
-	}
-	r := &reader{b: without}
-	var got multiraft.Message
-	if r.message(&got); r.err != nil || got != (multiraft.Message{Range: 3, Truncate: 4}) {
-		t.Fatalf("got %+v, %v", got, r.err)
-	}
-}
-
 func TestExtendedPartsAreEncodedAndUnknownOnesRejected(t *testing.T) {
 	t.Parallel()
 	const extended = 1 << firstExtended
-	for _, parts := range []uint64{0, partRaft, partsReleased, extended, extended<<40 | partAsk} {
+	for _, parts := range []uint64{0, partRaft, moreParts - 1, extended, extended<<40 | partAsk} {
 		r := &reader{b: appendParts(nil, parts)}
 		if got := r.parts(); got != parts || r.err != nil || len(r.b) > 0 {
 			t.Errorf("parts %x were decoded as %x, %v", parts, got, r.err)
