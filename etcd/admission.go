@@ -6,11 +6,11 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/flotilla-kv/flotilla/internal/admission"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
-	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/admission"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
 // maxRateDelay is how long the rate limit may delay a call. etcd clients do not retry calls that

@@ -23,7 +23,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
-	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // These tests expect the responses of etcd 3.7. "make test-etcd-clients" compares with a real etcd.

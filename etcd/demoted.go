@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // A demoted primary or a standby sends its clients away. Calls and streams fail as unavailable, and

@@ -16,9 +16,9 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/certs"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
-	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/internal/signal"
+	"github.com/flotilla-kv/flotilla/server/membudget"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // The JSON gateway calls the server over in-memory connections, which do not identify the HTTP

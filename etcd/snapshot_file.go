@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // snapshotFile is the temporary file in which a snapshot is built. bbolt maps its file, so it

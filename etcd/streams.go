@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // maxStreams bounds the watch and keep-alive streams of a port. Further streams get an error.

@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/muxport"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // chunkedGzip writes a gzip member for each chunk, and compresses a run of equal chunks only once.

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
+	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 )
 
 func TestUnfitNodeTransfersLeadersWithoutPlacement(t *testing.T) {

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/activity"
-	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/cpustat"
 	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 )
 
 // A node that is short of CPU time uses little of it, while its syncs and round trips seem slow. It

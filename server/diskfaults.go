@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/alarm"
+	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 	"github.com/flotilla-kv/flotilla/store"
 )
 

@@ -2,9 +2,9 @@ package server
 
 import (
 	"github.com/flotilla-kv/flotilla/internal/defaults"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // MemoryPlan divides a node's memory. The sizes are ceilings, not reservations: on a small node

@@ -15,10 +15,10 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
-	"github.com/flotilla-kv/flotilla/internal/hugepages"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
+	"github.com/flotilla-kv/flotilla/server/hugepages"
 )
 
 // After a burst of work, Go retains up to twice the live heap until the next collection. After a

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/proto/repairpb"
+	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
 	"github.com/flotilla-kv/flotilla/server/metrics"
 	"github.com/flotilla-kv/flotilla/server/repair"

@@ -8,9 +8,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/finding"
+	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 )
 
 // Every write waits for its leader's disk, but only for the faster half of the followers' disks. A

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 )
 
 func TestTheReplicaLimitWarningNamesItsRemedy(t *testing.T) {

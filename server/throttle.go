@@ -7,8 +7,8 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
-	"github.com/flotilla-kv/flotilla/internal/throttle"
 	"github.com/flotilla-kv/flotilla/server/internal/pool"
+	"github.com/flotilla-kv/flotilla/server/internal/throttle"
 )
 
 // minSnapshotRate lets the snapshots that placement queues for a node end before their operators

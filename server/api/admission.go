@@ -4,10 +4,10 @@ import (
 	"net"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/admission"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/admission"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // connection is the state of a caller's connection.

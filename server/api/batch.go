@@ -11,9 +11,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/internal/pool"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // A batch shares only the transport and the authentication. Each of its calls is a call like any

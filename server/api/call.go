@@ -18,15 +18,15 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/clienthook"
-	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
-	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
+	"github.com/flotilla-kv/flotilla/server/membudget"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 // runner is the embedded client, acting for one caller; see client/remote.go.

@@ -4,10 +4,10 @@ import (
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
-	"github.com/flotilla-kv/flotilla/internal/admission"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
+	"github.com/flotilla-kv/flotilla/server/admission"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 func TestANodeWhoseClockStandsStillDoesNotBlameTheCaller(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // watchMemory reserves what a watch buffers. Changes for which there is no memory are dropped. The

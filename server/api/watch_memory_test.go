@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 

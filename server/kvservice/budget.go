@@ -3,8 +3,8 @@ package kvservice
 import (
 	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // A large request or response has its own claim on the node's budget. Without memory it is refused,

@@ -4,10 +4,10 @@ import (
 	"bytes"
 	"sync"
 
-	"github.com/flotilla-kv/flotilla/internal/fairshare"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
 // backlog holds the requests of a stream that wait for their tenant's share. They count against the

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/fairshare"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 

@@ -1,6 +1,6 @@
 package metrics
 
-import "github.com/flotilla-kv/flotilla/internal/membudget"
+import "github.com/flotilla-kv/flotilla/server/membudget"
 
 // ClientMemory emits the state of the budget for requests and responses.
 func (e Emitter) ClientMemory(s membudget.Stats) {

@@ -3,9 +3,9 @@ package metrics
 import (
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/alarm"
 	"github.com/flotilla-kv/flotilla/internal/cpustat"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 )
 
 // Process is the state that a node has before it joins a cluster.

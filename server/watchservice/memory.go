@@ -1,8 +1,8 @@
 package watchservice
 
 import (
-	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // What a stream and an idle watch take; see membudget.WatchCost.

@@ -11,11 +11,11 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
-	"github.com/flotilla-kv/flotilla/internal/userlimit"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
+	"github.com/flotilla-kv/flotilla/server/membudget"
+	"github.com/flotilla-kv/flotilla/server/userlimit"
 )
 
 const (

@@ -7,18 +7,21 @@ import (
 
 const foundations = "internal proto"
 
+// portLimits are the packages with which a node guards all its ports, including those of package etcd.
+const portLimits = "server/admission server/fairshare server/membudget server/muxport server/userlimit"
+
 // layers orders the top-level directories from the bottom up. A package may import its own
 // directory and lower layers. Directories in one layer, such as ranges and placement, do not import
 // each other, except for the foundations.
 var layers = []string{
-	foundations, "store nodelease", "multiraft", "ranges placement rpc client", "etcd", "server",
-	"ops", "backup console loadtest", "cmd examples scripts", "test tools",
+	foundations, "store nodelease", "multiraft", "ranges placement rpc client", portLimits,
+	"etcd", "server", "ops", "backup console loadtest", "cmd examples scripts", "test tools",
 }
 
 // prohibitions narrows what the layers allow.
 var prohibitions = []struct{ importers, imports, why string }{
 	{"client placement", "store nodelease multiraft", "it depends only on the foundations"},
-	{"client", "internal/access internal/activity internal/fairshare internal/muxport internal/recovery", "applications embed the client"},
+	{"client", "internal/access internal/activity internal/recovery", "applications embed the client"},
 	{"multiraft rpc", "store/keys store/mvcc", "replication knows nothing about keys"},
 	{"etcd", "store nodelease multiraft placement rpc", "the etcd server is a client of the ranges"},
 	{"ops backup console loadtest examples", "store nodelease multiraft rpc server", "tools are ordinary clients"},

@@ -14,7 +14,7 @@ func readsTime(dir string) bool {
 		slices.Contains(strings.Fields(`server server/admin server/api server/auth server/kvservice
 			server/members server/metrics server/proxy server/repair client client/clienttest
 			backup/agent backup/restore internal/activity internal/certs internal/ctxtime
-			internal/membudget internal/muxport internal/netdial
+			server/membudget server/muxport internal/netdial
 			test/bench test/bubble test/testcluster test/wait`), dir)
 }
 

@@ -166,7 +166,7 @@ func TestUnknownMetricsAndLabelsAreFound(t *testing.T) {
 func TestLabelValuesInAlertsAreInTheSource(t *testing.T) {
 	sources := map[string]string{
 		"code":     read(t, "proto/kv/names.go"),
-		"severity": read(t, "internal/alarm/alarm.go"),
+		"severity": read(t, "server/internal/alarm/alarm.go"),
 		"name":     read(t, "internal/finding/finding.go") + read(t, "server/auth/alarms.go"),
 		"result":   read(t, "ranges/consistency.go"),
 	}

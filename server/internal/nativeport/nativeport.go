@@ -21,9 +21,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/flotilla-kv/flotilla/internal/membudget"
-	"github.com/flotilla-kv/flotilla/internal/muxport"
 	"github.com/flotilla-kv/flotilla/rpc"
+	"github.com/flotilla-kv/flotilla/server/membudget"
+	"github.com/flotilla-kv/flotilla/server/muxport"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/fairshare"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
 func TestWhoIsCharged(t *testing.T) {

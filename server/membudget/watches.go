@@ -7,7 +7,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/flotilla-kv/flotilla/internal/userlimit"
+	"github.com/flotilla-kv/flotilla/server/userlimit"
 )
 
 // An idle watch holds goroutines, a stream and often a connection, for as long as its client likes.

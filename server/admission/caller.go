@@ -3,7 +3,7 @@ package admission
 import (
 	"cmp"
 
-	"github.com/flotilla-kv/flotilla/internal/fairshare"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
 )
 
 // maxTenantName bounds the part of a user's name that is sent with each forwarded request.

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/membudget"
+	"github.com/flotilla-kv/flotilla/server/membudget"
 )
 
 // receiveWithoutMemory receives a call's message on a node whose budget is used up.

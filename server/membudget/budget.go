@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/userlimit"
+	"github.com/flotilla-kv/flotilla/server/userlimit"
 )
 
 // Small is the size up to which a claim is granted at once. The limits on calls bound their sum.

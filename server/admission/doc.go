@@ -14,20 +14,20 @@
 //     native stream instead bounds its own requests, and then stops reading. Admin calls have a
 //     count of their own.
 //  4. The size of the message, memory to receive it, and for a large one a turn to run
-//     (internal/membudget).
+//     (server/membudget).
 //  5. --user-rate, by Caller.RateKey (Port.Reserve). The etcd API delays a call, and the others
 //     reject it.
 //  6. The fair share, by Caller.Tenant (Port.AwaitShare). A native stream keeps a backlog instead
 //     of waiting. A leader schedules forwarded scans and etcd requests again.
-//  7. For a watch, its idle memory and the number of watches (internal/membudget). For an etcd
+//  7. For a watch, its idle memory and the number of watches (server/membudget). For an etcd
 //     snapshot, one at a time on each port.
 //  8. At the leader: the cluster's mode, quotas, free disk space, the engine's backpressure, the
 //     range's admission queue and locks, the Raft worker's inbox, and a scan's time in its queue
 //     (ranges, multiraft).
-//  9. Memory for the response, until the client has read it (internal/membudget).
+//  9. Memory for the response, until the client has read it (server/membudget).
 //
 // An expired lease would add to an overload, so keep-alives pass Port.BeginCall and the rate limit.
 // They skip step 6, except that those of the etcd API wait in a share of their own. The counts of
-// steps 3, 4 and 7 have a reserve for users who hold little (internal/userlimit).
+// steps 3, 4 and 7 have a reserve for users who hold little (server/userlimit).
 // docs/reference/limits.md has the values and the errors.
 package admission

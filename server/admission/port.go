@@ -9,9 +9,9 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/flotilla-kv/flotilla/internal/fairshare"
-	"github.com/flotilla-kv/flotilla/internal/membudget"
-	"github.com/flotilla-kv/flotilla/internal/userlimit"
+	"github.com/flotilla-kv/flotilla/server/fairshare"
+	"github.com/flotilla-kv/flotilla/server/membudget"
+	"github.com/flotilla-kv/flotilla/server/userlimit"
 )
 
 // BurstWindow is for how long a caller can save up its rate. A caller that is rejected and waits
