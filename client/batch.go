@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -109,7 +109,7 @@ func (c *Client) Batch(ctx context.Context, ops []Op) []OpResult {
 
 // batch runs operations concurrently. Reads use the timestamp at, or return current data if it is
 // 0.
-func batch(ctx context.Context, env clienthook.Env, ops []Op, at hlc.Timestamp) []OpResult {
+func batch(ctx context.Context, env plumbing.Env, ops []Op, at hlc.Timestamp) []OpResult {
 	results := make([]OpResult, len(ops))
 	requests := make([]kv.Request, 0, len(ops))
 	for i := range ops {

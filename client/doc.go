@@ -53,6 +53,7 @@
 //   - client/clienttest: an in-memory cluster for tests
 //   - proto/adminpb and proto/metapb: the messages that [Client.Admin] uses
 //
-// Every other package in the module, including client/core, is an implementation detail that may
-// change in any release, apart from the types that the packages above expose.
+// Every other package in the module, including client/core and client/plumbing, is an
+// implementation detail that may change in any release, apart from the types that the packages
+// above expose.
 package client

@@ -9,7 +9,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// liveEnv implements clienthook.Env with a client's connections and the system clock.
+// liveEnv implements plumbing.Env with a client's connections and the system clock.
 type liveEnv struct{ c *Client }
 
 func (e liveEnv) Do(ctx context.Context, request *kv.Request) (kv.Response, error) {
@@ -54,8 +54,10 @@ func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respons
 	})
 }
 
-// doEach implements clienthook.DoEach.
-func (e liveEnv) doEach(
+// DoEach is like plumbing.Env.DoAll, but passes each response to handle as it arrives, in the
+// caller's goroutine. Deadlines are in the time of Env.Now. It sets each finished call to nil, so
+// that a slow one does not keep the others in memory.
+func (e internalClient) DoEach(
 	ctx context.Context, calls []*core.Call, handle func(int, *kv.Response, error),
 ) {
 	type reply struct {
@@ -92,7 +94,8 @@ func (e liveEnv) doEach(
 		}
 	}
 	for left := len(calls); left > 0; {
-		for cause = e.awaitUntil(ctx, interrupted, done, cancel); len(replies) > 0; left-- {
+		cause = liveEnv(e).awaitUntil(ctx, interrupted, done, cancel)
+		for ; len(replies) > 0; left-- {
 			r, why := <-replies, cause
 			switch deadline := calls[r.index].Deadline; {
 			case r.Code != kv.CodeUnavailable && r.Code != kv.CodeUnknownOutcome:

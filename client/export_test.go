@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
@@ -29,7 +29,7 @@ func (tx *Tx) TraceSnapshots() func() []hlc.Timestamp {
 }
 
 type snapshotTracer struct {
-	clienthook.Env
+	plumbing.Env
 	tx   *Tx
 	seen []hlc.Timestamp
 }

@@ -12,7 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 )
 
 // pipeListener is an in-memory listener with a host:port address.
@@ -33,7 +33,7 @@ type fakeCluster struct {
 func startFake(t *testing.T, nodes int) fakeCluster {
 	t.Helper()
 	pipes := make(map[string]pipeListener)
-	s, err := clienthook.NewTestCluster(nodes, func(at string) (net.Listener, error) {
+	s, err := friend.Static[clienttest.Server]().New(nodes, func(at string) (net.Listener, error) {
 		addr := pipes[at].addr // of a node that restarts
 		if addr == nil {
 			addr = &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: len(pipes) + 1}
@@ -44,7 +44,7 @@ func startFake(t *testing.T, nodes int) fakeCluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f := fakeCluster{s.(*clienttest.Server), pipes}
+	f := fakeCluster{s, pipes}
 	t.Cleanup(f.Close)
 	return f
 }

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -18,16 +18,6 @@ import (
 // This file has the methods with which a node serves the public API (package server/api). A remote
 // caller reads, commits and retries in separate calls, each of which may reach another node, so
 // nothing here outlives a call.
-
-//lint:allow init the hook keeps this entry point out of the public API
-func init() {
-	clienthook.EnvOf = func(c any) clienthook.Env { return liveEnv{c.(*Client)} }
-	clienthook.DoEach = func(
-		ctx context.Context, c any, calls []*core.Call, handle func(int, *kv.Response, error),
-	) {
-		liveEnv{c.(*Client)}.doEach(ctx, calls, handle)
-	}
-}
 
 // Do sends a request with internal keys, and converts a failure to an error.
 func (c *txnRunner) Do(ctx context.Context, request *kv.Request) (kv.Response, error) {
@@ -51,8 +41,8 @@ func (c *txnRunner) ViewAt(ctx context.Context, at Version, f func(r Reader) err
 //
 // The values that f puts must never be modified.
 func (c *txnRunner) CommitRemote(
-	ctx context.Context, t *clienthook.RemoteTxn, f func(tx *Tx) error,
-) (_ Version, queue func() clienthook.Retry, _ error) {
+	ctx context.Context, t *plumbing.RemoteTxn, f func(tx *Tx) error,
+) (_ Version, queue func() plumbing.Retry, _ error) {
 	c.env.WithCore(func(k *core.Core, now time.Duration) { k.Stamp(now, t.Floor) })
 	retry := &retryState{
 		c: c, remote: len(t.Reads) > 0, ticket: t.Retry.Ticket, reserved: t.Retry.Reserved,
@@ -79,7 +69,7 @@ func (c *txnRunner) CommitRemote(
 		case retry.remote:
 			// The attempt began with the caller's first read.
 			retry.ran += time.Duration(t.Floor.Wall()-t.Snapshot.Wall()) * time.Millisecond
-			return 0, func() clienthook.Retry { return retry.queue(ctx, t) }, errConflicted()
+			return 0, func() plumbing.Retry { return retry.queue(ctx, t) }, errConflicted()
 		}
 		if err := retry.wait(ctx); err != nil {
 			return 0, nil, retry.gaveUp(err)
@@ -89,7 +79,7 @@ func (c *txnRunner) CommitRemote(
 
 // addRemote adds the caller's reads and the record. Their values are unknown, so the attempt's
 // function must have returned.
-func (tx *Tx) addRemote(t *clienthook.RemoteTxn) {
+func (tx *Tx) addRemote(t *plumbing.RemoteTxn) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	unknown := &txRead{}
@@ -112,12 +102,12 @@ func (tx *Tx) addRemote(t *clienthook.RemoteTxn) {
 // A read-only transaction gets a verified snapshot, as in Txn, unless it has ignored one. Any other
 // waits for its turn, and takes over the reservations. That begins with the second conflict, so a
 // caller that never retries leaves nothing reserved.
-func (s *retryState) queue(ctx context.Context, t *clienthook.RemoteTxn) clienthook.Retry {
+func (s *retryState) queue(ctx context.Context, t *plumbing.RemoteTxn) plumbing.Retry {
 	retried := t.Retry.Conflicts+t.Retry.Timeouts > 0
 	if len(s.writes) == 0 && len(s.footprint) > 0 && s.conflicts <= conflictsBeforeReserve &&
 		(!retried || t.Snapshot == t.Retry.Snapshot) &&
 		s.verify(ctx, coarsen(s.widenRemote(t.Retry.Current)), coarsen(s.footprint)) {
-		return clienthook.Retry{
+		return plumbing.Retry{
 			Conflicts: s.conflicts, Timeouts: s.timeouts,
 			Snapshot: s.snapshot.at, Current: s.snapshot.spans,
 		}
@@ -125,7 +115,7 @@ func (s *retryState) queue(ctx context.Context, t *clienthook.RemoteTxn) clienth
 	if retried {
 		_ = s.wait(ctx) // if ctx has ended, the caller retries without reservations
 	}
-	return clienthook.Retry{
+	return plumbing.Retry{
 		Conflicts: s.conflicts, Timeouts: s.timeouts, Ticket: s.ticket, Reserved: s.reserved,
 	}
 }

@@ -32,8 +32,8 @@ func (r *roundTrips) noteGreeting(header metadata.MD) {
 	}
 }
 
-func (n connections) RoundTrip() time.Duration {
-	r := &n.c.roundTrips
-	return min(time.Duration(r.quickest.Load()), roundtrip.Supported) +
-		min(time.Duration(r.between.Load()), roundtrip.Supported)
+func (r internalClient) RoundTrip() time.Duration {
+	trips := &r.c.roundTrips
+	return min(time.Duration(trips.quickest.Load()), roundtrip.Supported) +
+		min(time.Duration(trips.between.Load()), roundtrip.Supported)
 }

@@ -7,7 +7,7 @@ import (
 	"iter"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -28,7 +28,7 @@ type scan struct {
 	at       hlc.Timestamp // the snapshot; 0 until it is chosen
 	count    int           // rows so far
 	ahead    kv.ReadAhead  // the window of the next page
-	wanted   int           // if not 0, the bytes that are still needed; see clienthook.ScanBytes
+	wanted   int           // if not 0, the bytes that are still needed; see ScanBytes
 	readTime readTime      // the requested snapshot
 	// held is the span whose history the cluster must keep. It is empty in a transaction or a view,
 	// which may still read any key.
@@ -115,7 +115,7 @@ func (c *Client) Scan(
 	}
 }
 
-func (s *scan) page(ctx context.Context, env clienthook.Env) (kv.Response, error) {
+func (s *scan) page(ctx context.Context, env plumbing.Env) (kv.Response, error) {
 	if s.pageTimeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = env.WithTimeout(ctx, s.pageTimeout)

@@ -12,7 +12,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -55,6 +56,8 @@ func (id SessionID) String() string { return fmt.Sprintf("%016x", uint64(id)) }
 // it is still alive when a write takes effect, call [Tx.PutDuring] in the same transaction, or use
 // a fencing token (see package recipes).
 type Session struct {
+	sessionMethods
+
 	c    *Client
 	id   SessionID
 	ttl  time.Duration
@@ -99,6 +102,7 @@ func (c *Client) NewSession(
 		c: c, id: id, ttl: ttl, done: make(chan struct{}), keys: make(map[string]struct{}),
 		until: c.started.Add(renewed + ttl - ttl/sessionMargin), created: created,
 	}
+	s.sessionMethods = friend.NewMethods(internalSession{s})
 	run, stop := context.WithCancel(c.ctx)
 	s.stop = stop
 	c.running.Go(func() { s.run(run) })
@@ -260,14 +264,16 @@ func (s *Session) ended(err error) {
 // End ends the session and atomically deletes its attached keys. If End returns an error, the
 // session still ends when its TTL expires.
 func (s *Session) End(ctx context.Context) error {
-	_, err := s.end(ctx, nil)
+	_, err := internalSession{s}.EndAndReport(ctx, nil)
 	return err
 }
 
-// end implements End and clienthook.EndSession.
-func (s *Session) end(
-	ctx context.Context, gone clienthook.GoneKeys,
-) (clienthook.EndedSession, error) {
+// EndAndReport is End, and also reports what it did. Unless gone is nil, it calls gone after it has
+// read the session's rows, and leaves out the attached keys that gone returns: for each user key, a
+// version that it is known not to have any more.
+func (s internalSession) EndAndReport(
+	ctx context.Context, gone func() map[string]uint64,
+) (plumbing.EndedSession, error) {
 	s.stop()
 	s.ended(endedHere())
 	ended, err := s.c.txns.endSession(ctx, s.id, gone)
@@ -366,21 +372,25 @@ func (tx *Tx) noteSession(id SessionID, at hlc.Timestamp) {
 	tx.sessionsSeen[id] = at
 }
 
-// prefetchSession implements clienthook.PrefetchSession. After a failure, PutDuring reads the row.
-func (tx *Tx) prefetchSession(s *Session) {
+// Prefetch makes the read that tx needs to attach keys to the session. It neither chooses the
+// transaction's snapshot nor waits for it, so it can overlap the first read. After a failure,
+// PutDuring reads the row.
+func (s internalSession) Prefetch(tx *Tx) {
 	r, _ := tx.c.env.Do(tx.ctx, &kv.Request{Verb: kv.VerbGet, Key: s.key(), Flags: kv.FlagInstant})
 	if r.Code == kv.CodeOK && r.Found {
 		tx.noteSession(s.id, r.Instant)
 	}
 }
 
-// assumeAbsent implements clienthook.AssumeAbsent.
-func (tx *Tx) assumeAbsent(s *Session, key []byte, at hlc.Timestamp) {
-	tx.fix(at)
+// AssumeAbsent begins tx with the result of an earlier read: the key was absent at a snapshot. The
+// transaction also needs no read to attach keys to the session, if that is younger than the GC
+// window. Its commit validates both, so a wrong assumption causes a retry.
+func (s internalSession) AssumeAbsent(tx *Tx, key []byte, snapshot Version) {
+	tx.fix(hlc.Timestamp(snapshot))
 	absent := &txRead{err: &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}}
 	_, _ = Reader{tx, true}.record(kv.UserKey(nil, key), absent)
 	if tx.c.isCollectable(s.created) {
-		tx.prefetchSession(s) // the commit could not validate the row from its creation
+		s.Prefetch(tx) // the commit could not validate the row from its creation
 	} else {
 		tx.noteSession(s.id, s.created)
 	}

@@ -29,8 +29,8 @@ func (w weakChannel) close() {
 	}
 }
 
-// newDependent implements clienthook.SessionDependent.
-func (s *Session) newDependent() (_ <-chan struct{}, lose func()) {
+// NewDependent returns a channel that is closed when the session ends, or by lose.
+func (s internalSession) NewDependent() (_ <-chan struct{}, lose func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err != nil {
@@ -63,8 +63,8 @@ func (d *dependents) closeAll() {
 	d.done = nil
 }
 
-// deleteOnEnd implements clienthook.DeleteOnEnd.
-func (s *Session) deleteOnEnd(key []byte, on bool) {
+// DeleteOnEnd sets whether End deletes a key even if the key has been overwritten.
+func (s internalSession) DeleteOnEnd(key []byte, on bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !on {
@@ -100,8 +100,8 @@ func (s *Session) deleteDependents(ctx context.Context, deleted [][]byte) error 
 	return nil
 }
 
-// probe implements clienthook.ProbeSession.
-func (s *Session) probe(ctx context.Context) {
+// Probe sends an extra keep-alive, so that the session notices if it was ended.
+func (s internalSession) Probe(ctx context.Context) {
 	if err := s.c.txns.keepAlive(ctx, s.id, s.ttl); errors.Is(err, ErrSessionEnded) {
 		s.ended(err)
 	}

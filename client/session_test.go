@@ -11,7 +11,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
@@ -503,7 +503,7 @@ func TestAPrefetchedSessionMustStillExistAtTheCommit(t *testing.T) {
 		c := startFake(t, 1).open(t)
 		s := begin(t, c)
 		err := c.Txn(t.Context(), func(tx *client.Tx) error {
-			clienthook.PrefetchSession(tx, s)
+			friend.Of(s).Prefetch(tx)
 			if _, err := c.EndSession(t.Context(), s.ID()); err != nil {
 				return err
 			}

@@ -6,29 +6,25 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-//lint:allow init the hook keeps this entry point out of the public API
-func init() {
-	clienthook.KeepAttached = func(tx any, session uint64, key []byte, version uint64) error {
-		return tx.(*Tx).keepAttached(session, key, Version(version))
-	}
-}
-
-// keepAttached implements clienthook.KeepAttached. An attachment applies only while its row has the
-// key's version, so the row is rewritten with the key. Both session rows enter the read set, so the
-// transaction cannot undo a concurrent detachment or the end of the session.
-func (tx *Tx) keepAttached(session uint64, key []byte, version Version) error {
-	row := kv.AttachedKey(session, kv.UserKey(nil, key))
+// KeepAttached makes a transaction that overwrites a user key keep the key attached to a session,
+// which may belong to another client. version is the key's version in the transaction's snapshot.
+// It does nothing if that version is not attached to the session.
+//
+// An attachment applies only while its row has the key's version, so the row is rewritten with the
+// key. Both session rows enter the read set, so the transaction cannot undo a concurrent detachment
+// or the end of the session.
+func (internalFuncs) KeepAttached(tx *Tx, id SessionID, key []byte, version Version) error {
+	row := kv.AttachedKey(uint64(id), kv.UserKey(nil, key))
 	attached, err := Reader{tx, true}.get(nil, row)
 	if isNotFound(err) || err == nil && attached.Version != version {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	if _, err := (Reader{tx, true}).get(nil, kv.SessionKey(session)); isNotFound(err) {
+	if _, err := (Reader{tx, true}).get(nil, kv.SessionKey(uint64(id))); isNotFound(err) {
 		return &Error{Verb: "put", Key: key, Kind: ErrConflict, Detail: "the key's session has ended"}
 	} else if err != nil {
 		return err

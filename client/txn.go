@@ -14,8 +14,8 @@ import (
 	"github.com/tidwall/btree"
 
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/canary"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -70,7 +70,7 @@ func (c *Client) Txn(ctx context.Context, f func(tx *Tx) error) error {
 // txnRunner runs transactions. It uses env for all I/O, time and randomness, so that the simulator
 // can run this code deterministically.
 type txnRunner struct {
-	env      clienthook.Env
+	env      plumbing.Env
 	clientID uint64
 	readSets readSets
 

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -57,7 +57,7 @@ func TestOnlyBlindWritesAreSentAgain(t *testing.T) {
 }
 
 // laggingEnv makes the client's estimate of the cluster time stand still.
-type laggingEnv struct{ clienthook.Env }
+type laggingEnv struct{ plumbing.Env }
 
 func (e laggingEnv) WithCore(f func(*core.Core, time.Duration)) {
 	e.Env.WithCore(func(k *core.Core, _ time.Duration) { f(k, 0) })

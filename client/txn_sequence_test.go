@@ -4,13 +4,13 @@ import (
 	"context"
 	"testing"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // recordingEnv grants every request, and keeps the last one.
 type recordingEnv struct {
-	clienthook.Env
+	plumbing.Env
 	last kv.Request
 }
 

@@ -6,7 +6,7 @@ import (
 	"unicode"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -78,10 +78,10 @@ func outside(spans, checks []kv.Check) []kv.Check {
 	})
 }
 
-// coarsen returns spans that cover the sorted checks, and fit into a clienthook.Retry. It joins the
+// coarsen returns spans that cover the sorted checks, and fit into a plumbing.Retry. It joins the
 // most similar neighbours first, which most likely share a range and a permission.
 func coarsen(checks []kv.Check) []kv.Check {
-	const longest = clienthook.MaxRetryBytes / 8
+	const longest = plumbing.MaxRetryBytes / 8
 	all := core.Commit{Reads: slices.Clone(checks)}
 	for i, c := range checks {
 		if end := core.EndOf(c); len(end) > longest {
@@ -100,7 +100,7 @@ func coarsen(checks []kv.Check) []kv.Check {
 				best, shared = i, n
 			}
 		}
-		if size <= clienthook.MaxRetryBytes {
+		if size <= plumbing.MaxRetryBytes {
 			return spans
 		}
 		spans[best-1].End = core.EndOf(spans[best])

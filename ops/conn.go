@@ -7,7 +7,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -47,7 +48,7 @@ func (c Conn) Do(ctx context.Context, verb string, request *kv.Request) (*kv.Res
 func (c Conn) DoAll(ctx context.Context, verb string, requests []kv.Request) error {
 	ctx, cancel := c.Limit(ctx)
 	defer cancel()
-	responses, cause := clienthook.EnvOf(c.Client).DoAll(ctx, requests)
+	responses, cause := friend.Of(c.Client).Env().DoAll(ctx, requests)
 	for i := range responses {
 		if r := &responses[i]; r.Code != kv.CodeOK && r.Code != kv.CodeNotFound {
 			return ResponseError(verb, r, cause)
@@ -57,7 +58,7 @@ func (c Conn) DoAll(ctx context.Context, verb string, requests []kv.Request) err
 }
 
 // Raw returns the protocol-level interface, which applies no timeout and converts no errors.
-func (c Conn) Raw() clienthook.RawClient { return clienthook.Raw(c.Client) }
+func (c Conn) Raw() plumbing.RawClient { return friend.Of(c.Client) }
 
 // Caller is a Conn or a *client.Client.
 type Caller interface {

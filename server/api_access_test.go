@@ -18,7 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
@@ -245,7 +245,7 @@ func wantRecordsHidden(t *testing.T, ann *client.Client) {
 		{Verb: kv.VerbDeleteRange, Key: kv.SessionKey(kv.MaxSessionID), End: []byte{kv.SessionPrefix + 1}},
 	} {
 		ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
-		resp, err := clienthook.Raw(ann).Do(ctx, r)
+		resp, err := friend.Of(ann).Do(ctx, r)
 		cancel()
 		want := kv.CodeInvalid // a reserved key
 		if r.End != nil {

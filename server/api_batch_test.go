@@ -16,7 +16,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -182,7 +182,7 @@ func TestBatchesUpToTheLimitAreServed(t *testing.T) {
 // reserveKey blocks the writers of a key, until release is called or five seconds have passed.
 func reserveKey(t *testing.T, r *testNode, key string) (release func()) {
 	t.Helper()
-	env := clienthook.EnvOf(r.open(t))
+	env := friend.Of(r.open(t)).Env()
 	request := kv.Request{
 		Verb: kv.VerbReserve, Key: kv.UserKey(nil, []byte(key)), Ticket: 1, Limit: kv.TTLLimit(kv.MaxTurn),
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -110,7 +110,7 @@ func TestASessionIDDoesNotNameUnreadableKeys(t *testing.T) {
 	_, err = ann.EndSession(ctx, s.ID())
 	seen := fmt.Sprint(err, c.expect(403, "POST", "/v1/end-session", fmt.Sprintf(`{"session":"%d"}`, id)).body)
 	for limit := range uint32(4) {
-		page, _ := clienthook.Raw(ann).Do(ctx,
+		page, _ := friend.Of(ann).Do(ctx,
 			&kv.Request{Verb: kv.VerbScan, Key: kv.SessionKey(id), End: kv.SessionEnd(id), Limit: limit})
 		seen += page.Message + string(page.ResumeKey)
 		for _, row := range page.Rows {

@@ -9,7 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/canary"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -121,7 +121,7 @@ func forgottenRequestsAreRefused(t *testing.T) error {
 	wait.For(t, "the record to be deleted", func() bool { return r.n.table.Counters().ExpiredKeys == 1 })
 	err := c.wantCode(apipb.Code_REQUEST_TOO_OLD, expires)
 	_, restored.Issued = c.get("n")
-	noErrors(t, bulk.RaiseThreshold(t.Context(), clienthook.Raw(native),
+	noErrors(t, bulk.RaiseThreshold(t.Context(), friend.Of(native),
 		[]byte{kv.SystemPrefix}, []byte{kv.EndPrefix}, 0))
 	return errors.Join(err, c.wantCode(apipb.Code_REQUEST_TOO_OLD, restored), c.wantValue("n", "1"))
 }

@@ -4,7 +4,7 @@ import (
 	"io"
 	"testing"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -35,7 +35,7 @@ func TestSingleUseIDs(t *testing.T) {
 	reads.Snapshot, reads.ReadKeys = reads.Issued, keysOf("m")
 	noErrors(t, c.wantCode(0, reads), c.wantCode(0, reads), c.wantValue("m", "1"))
 
-	raw, restored := clienthook.Raw(openClient(t, r)), issue("restored", "n")
+	raw, restored := friend.Of(openClient(t, r)), issue("restored", "n")
 	records := bulk.Export(t.Context(), raw,
 		bulk.ExportOptions{Start: kv.SessionsEnd(), End: []byte{kv.SessionPrefix + 1}})
 	if row, err := records.Next(); err != io.EOF {

@@ -13,8 +13,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
@@ -216,7 +216,7 @@ func (o *outage) load(t *testing.T) {
 func (o *outage) abandonLock(t *testing.T, lost uint64) {
 	v, err := o.c.Put(t.Context(), []byte("a/locked"), nil)
 	noErrors(t, err)
-	resp, err := clienthook.Raw(o.c).Do(t.Context(), &kv.Request{
+	resp, err := friend.Of(o.c).Do(t.Context(), &kv.Request{
 		Verb: kv.VerbLock, Flags: kv.FlagStage, Anchor: userKey("a/locked"),
 		Identity: kv.Identity{Client: 7, Sequence: 1, Floor: hlc.Timestamp(v)},
 		Ops:      []kv.Op{{Key: userKey("a/locked")}}, Others: [][]byte{userKey("z")},

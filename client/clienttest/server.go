@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client/internal/model"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -40,6 +40,9 @@ const (
 
 // Server is an in-memory cluster.
 type Server struct {
+	//lint:ignore U1000 friend.Static uses its method
+	serverFuncs
+
 	listen  func(addr string) (net.Listener, error)
 	running sync.WaitGroup
 
@@ -82,16 +85,17 @@ func Start(t testing.TB, nodes int) *Server {
 
 // New is like [Start], for code that has no testing.TB, such as examples. The caller must call
 // [Server.Close].
-func New(nodes int) (*Server, error) { return newServer(nodes, listen) }
+func New(nodes int) (*Server, error) { return internalFuncs{}.New(nodes, listen) }
 
-//lint:allow init the hook keeps the listener out of the public API
-func init() {
-	clienthook.NewTestCluster = func(n int, l func(string) (net.Listener, error)) (any, error) {
-		return newServer(n, l)
-	}
-}
+// internalFuncs is friend.Static of Server.
+type internalFuncs struct{}
 
-func newServer(nodes int, listen func(addr string) (net.Listener, error)) (*Server, error) {
+type serverFuncs = friend.Functions[internalFuncs]
+
+// New is [New] with a custom listener, which lets a test use a fake clock.
+func (internalFuncs) New(
+	nodes int, listen func(addr string) (net.Listener, error),
+) (*Server, error) {
 	s := &Server{listen: listen}
 	s.mu.changed = make(chan struct{})
 	s.mu.cluster = model.New(nodes)

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 )
 
 // Applications lock records by name, so a free lock must leave no key. Its ticket key is deleted by
@@ -153,7 +153,7 @@ func (h *Held) EndSession(ctx context.Context) error {
 	var cleaned bool
 	var releasing sync.WaitGroup
 	releasing.Go(func() { gone, cleaned = h.deleteKeys(ctx) })
-	ended, err := clienthook.EndSession(ctx, h.session, func() map[string]uint64 {
+	ended, err := friend.Of(h.session).EndAndReport(ctx, func() map[string]uint64 {
 		releasing.Wait()
 		return gone
 	})
@@ -181,7 +181,7 @@ func (p *waiter) deleteKeys(ctx context.Context) (gone map[string]uint64, cleane
 	results, gone := p.queue.c.Batch(ctx, ops), map[string]uint64{}
 	if results[0].Err == nil {
 		gone[string(p.key)] = uint64(p.taken)
-		clienthook.DeleteOnEnd(p.session, p.key, false)
+		friend.Of(p.session).DeleteOnEnd(p.key, false)
 	}
 	if !p.attachedOnJoin {
 		return gone, false

@@ -9,7 +9,8 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
@@ -117,7 +118,7 @@ func (p *waiter) monitor(lose func(error)) (stop func()) {
 			// If the key was deleted with the session, Session.Err must say so by the time of Done.
 			probing, cancel := context.WithTimeout(ctx, p.verifyInterval()/4)
 			defer cancel()
-			clienthook.ProbeSession(probing, p.session)
+			friend.Of(p.session).Probe(probing)
 		}
 		mu.Lock()
 		defer mu.Unlock()
@@ -145,7 +146,7 @@ func (p *waiter) verifyInterval() time.Duration {
 
 func (p *waiter) notHeld(detail string) error {
 	return &client.Error{
-		Verb: clienthook.HoldVerb, Key: p.key, Kind: client.ErrSessionEnded, Detail: detail,
+		Verb: plumbing.HoldVerb, Key: p.key, Kind: client.ErrSessionEnded, Detail: detail,
 	}
 }
 

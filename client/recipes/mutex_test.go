@@ -17,7 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/client/recipes"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -296,9 +296,9 @@ func (pipeListener) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0
 // startWithFakeClock starts a cluster and a client for a test under synctest.
 func startWithFakeClock(t *testing.T) (*clienttest.Server, *client.Client) {
 	pipe := pipeListener{bufconn.Listen(1 << 16)}
-	cluster, err := clienthook.NewTestCluster(1, func(string) (net.Listener, error) { return pipe, nil })
+	s, err := friend.Static[clienttest.Server]().New(1,
+		func(string) (net.Listener, error) { return pipe, nil })
 	must(t, err)
-	s := cluster.(*clienttest.Server)
 	t.Cleanup(s.Close)
 	c, err := client.Open(t.Context(), s.Endpoints(), client.WithDialOptions(grpc.WithContextDialer(
 		func(ctx context.Context, _ string) (net.Conn, error) { return pipe.DialContext(ctx) })))

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 )
 
 // waitQueue is a ticket lock, on which Mutex and Election are built. Its keys are:
@@ -227,7 +227,7 @@ func (l *waitQueue) join(
 	if err != nil && !errors.Is(err, client.ErrUnknownOutcome) || p.key == nil {
 		return nil, cause(s, err)
 	}
-	clienthook.DeleteOnEnd(s, p.key, true)
+	friend.Of(s).DeleteOnEnd(p.key, true)
 	if p.taken = last.Version(); err == nil && !p.first {
 		var loss error
 		stop := p.monitor(func(err error) { loss = err; cancel() })
@@ -243,7 +243,7 @@ func (l *waitQueue) join(
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.done, p.closeDone = clienthook.SessionDependent(s)
+	p.done, p.closeDone = friend.Of(s).NewDependent()
 	p.stopMonitor = p.monitor(func(loss error) {
 		if p.endHold(loss) {
 			p.giveUp() // the key may remain, and even be detached from the session
@@ -280,9 +280,9 @@ func (p *waiter) take(ctx context.Context, tx *client.Tx, value []byte, tryOnly 
 	l := p.queue
 	var reading sync.WaitGroup
 	if at := l.absent.Swap(0); at != 0 {
-		clienthook.AssumeAbsent(tx, p.session, l.ticket, at)
+		friend.Of(p.session).AssumeAbsent(tx, l.ticket, client.Version(at))
 	} else {
-		reading.Go(func() { clienthook.PrefetchSession(tx, p.session) })
+		reading.Go(func() { friend.Of(p.session).Prefetch(tx) })
 	}
 	if !l.temporary {
 		reading.Go(func() { l.noteIfEmpty(ctx) })
@@ -404,7 +404,7 @@ func (p *waiter) giveUp() {
 				again = (full || errors.Is(p.err, client.ErrUnknownOutcome)) && ctx.Err() == nil
 			}
 			if p.err == nil {
-				clienthook.DeleteOnEnd(p.session, p.key, false)
+				friend.Of(p.session).DeleteOnEnd(p.key, false)
 			}
 			if ctx.Err() != nil {
 				p.err = nil // the key is deleted with the session

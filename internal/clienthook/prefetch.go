@@ -1,3 +1,4 @@
+// Package clienthook passes internal settings to package client in contexts.
 package clienthook
 
 import "context"

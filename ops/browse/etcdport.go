@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -71,7 +71,7 @@ func (p *etcdPort) call(
 	err = ops.Errorf(client.ErrDenied, "only administrators can open a keyspace that has no etcd port: start a node with --etcd")
 	ctx = metadata.AppendToOutgoingContext(ctx, hostKey, p.keyspace+".keyspace")
 	for _, port := range p.ports {
-		err = clienthook.ConnectionsOf(p.c).Call(ctx, port, f)
+		err = friend.Of(p.c).Call(ctx, port, f)
 		if status.Code(err) != codes.Unavailable {
 			break
 		}

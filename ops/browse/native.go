@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -200,7 +200,7 @@ func (n *native) writeAttached(ctx context.Context, w Write, id client.SessionID
 			return errConflict
 		}
 		tx.Put(w.Key, w.Value)
-		return clienthook.KeepAttached(tx, uint64(id), w.Key, w.Expect)
+		return friend.Static[client.Client]().KeepAttached(tx, id, w.Key, current.Version)
 	})
 	if err != nil {
 		return 0, err

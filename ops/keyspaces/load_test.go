@@ -17,7 +17,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	model "github.com/flotilla-kv/flotilla/etcd/keyspace"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
@@ -96,7 +96,7 @@ func (n *node) export() []rows.Row {
 	n.t.Helper()
 	start, end := keyspaces.Span(n.name)
 	span := bulk.ExportOptions{Start: start, End: end}
-	list, err := rows.Collect(bulk.Export(n.ctx, clienthook.Raw(n.c), span))
+	list, err := rows.Collect(bulk.Export(n.ctx, friend.Of(n.c), span))
 	must(n.t, err)
 	return list
 }

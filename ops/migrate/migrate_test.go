@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -396,7 +396,7 @@ func testBackup(t *testing.T, s *scenario) {
 	s.source.grant(1, 600)
 	s.verified(p, s.source.put("k", "", 1))
 	start, end := keyspaces.Span(s.name)
-	backup := bulk.Export(t.Context(), clienthook.Raw(s.n.c), bulk.ExportOptions{Start: start, End: end})
+	backup := bulk.Export(t.Context(), friend.Of(s.n.c), bulk.ExportOptions{Start: start, End: end})
 	defer func() { _ = backup.Close() }()
 	_, err := keyspaces.Load(t.Context(), s.n.c, backup, keyspaces.Options{Name: "restored"})
 	must(t, err)

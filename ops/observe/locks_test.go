@@ -15,7 +15,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/client/recipes"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/ops/browse"
 )
 
@@ -41,11 +41,11 @@ func TestLockSearchTimesOutOnlyWithoutProgress(t *testing.T) {
 		}
 		defer time.Sleep(time.Hour) // lets the delayed reads end
 		listener := bufconn.Listen(1 << 20)
-		cluster, err := clienthook.NewTestCluster(1, func(string) (net.Listener, error) {
+		cluster, err := friend.Static[clienttest.Server]().New(1, func(string) (net.Listener, error) {
 			return listener, nil
 		})
 		must(nil, err)
-		defer cluster.(*clienttest.Server).Close()
+		defer cluster.Close()
 		var delay atomic.Int64
 		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			conn, err := listener.DialContext(ctx)

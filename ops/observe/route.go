@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -48,7 +48,7 @@ func queryNode[T any](
 // reply. It skips empty and repeated addresses. A refusal ends the race, because it does not depend
 // on the route. Otherwise the error is that of the first address.
 func race[T any](
-	ctx context.Context, conns clienthook.Connections, addrs []string,
+	ctx context.Context, conns plumbing.Connections, addrs []string,
 	f func(context.Context, grpc.ClientConnInterface) (T, error),
 ) (reply T, addr string, err error) {
 	type result struct {

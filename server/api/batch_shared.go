@@ -4,8 +4,9 @@ import (
 	"context"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -59,7 +60,7 @@ func (b *batchRun) runShared(calls []*sharedCall) {
 		c.setLimits(now)
 		native[i] = &c.native
 	}
-	clienthook.DoEach(b.ctx, s.client, native, func(i int, resp *kv.Response, cause error) {
+	friend.Of(s.client).DoEach(b.ctx, native, func(i int, resp *kv.Response, cause error) {
 		c := calls[i]
 		if calls[i] = nil; c.allowance > 0 {
 			c.claim.Add(resp.DataBytes() - c.allowance)
@@ -91,12 +92,13 @@ func (c *sharedCall) setLimits(now time.Duration) {
 
 // outcomeOf converts the response to the call's request.
 func (c *sharedCall) outcomeOf(resp *kv.Response, cause error) outcome {
+	internal := friend.Static[client.Client]()
 	if commit := c.request.GetCommit(); commit != nil {
 		return commitOutcome(&apipb.CommitResponse{Version: uint64(resp.Timestamp)},
-			clienthook.Failure(kv.VerbPut.String(), commit.Writes[0].Key, resp, cause))
+			internal.Failure(kv.VerbPut.String(), commit.Writes[0].Key, resp, cause))
 	}
 	read := c.request.GetRead()
-	err := clienthook.Failure(kv.VerbGet.String(), read.Keys[0], resp, cause)
+	err := internal.Failure(kv.VerbGet.String(), read.Keys[0], resp, cause)
 	return c.readOutcome(getResponse(read, 0, resp, err))
 }
 

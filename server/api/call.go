@@ -15,10 +15,11 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/activity"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
 	"github.com/flotilla-kv/flotilla/internal/fairshare"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/internal/muxport"
@@ -34,12 +35,12 @@ type runner interface {
 	Do(context.Context, *kv.Request) (kv.Response, error)
 	Txn(context.Context, func(*client.Tx) error) error
 	ViewAt(context.Context, client.Version, func(client.Reader) error) error
-	CommitRemote(context.Context, *clienthook.RemoteTxn, func(*client.Tx) error) (
-		client.Version, func() clienthook.Retry, error)
+	CommitRemote(context.Context, *plumbing.RemoteTxn, func(*client.Tx) error) (
+		client.Version, func() plumbing.Retry, error)
 	CreateSession(ctx context.Context, ttl time.Duration, name, process string) (
 		client.SessionID, error)
 	KeepAlive(context.Context, client.SessionID, time.Duration) (time.Duration, error)
-	EndSession(context.Context, client.SessionID) (clienthook.EndedSession, error)
+	EndSession(context.Context, client.SessionID) (plumbing.EndedSession, error)
 	Sessions(*client.Tx, []client.SessionID) (map[client.SessionID]*client.Session, error)
 }
 
@@ -207,13 +208,13 @@ func (c *call) timeLimit() time.Duration {
 
 func (c *call) setRunner() {
 	c.env = meteredEnv{Env: c.s.env, claim: c.claim, maxBytes: c.maxReadBytes}
-	env := clienthook.Env(&c.env)
+	env := plumbing.Env(&c.env)
 	if c.caller != nil {
 		env = callerEnv{env, c.caller}
 	}
 	// Each transaction counts as a client of its own, because a node that sees one reservation of a
 	// client lapse releases the others.
-	c.runner = clienthook.NewTxnRunner(env, rand.Uint64()).(runner)
+	c.runner = friend.Static[client.Client]().NewTxnRunner(env, rand.Uint64())
 }
 
 // charge adds the size of a request or a response to the cost of the caller's calls.
@@ -333,7 +334,7 @@ func (c *call) checkVersion(field string, v uint64) error {
 
 // callerEnv lets through only the requests that a caller could send on the native protocol.
 type callerEnv struct {
-	clienthook.Env
+	plumbing.Env
 	caller *access.Caller
 }
 

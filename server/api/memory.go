@@ -9,7 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/membudget"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -20,7 +20,7 @@ const maxGroupBytes = 2 * pageBytes
 // meteredEnv adds what a call reads to its claim, before the leaders send it. A transaction keeps
 // all of it. It is not safe for concurrent use.
 type meteredEnv struct {
-	clienthook.Env
+	plumbing.Env
 	claim   *membudget.Claim
 	fetched int
 	// grouping makes DoAll refuse several values that exceed maxGroupBytes together.

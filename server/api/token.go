@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protowire"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -23,7 +23,7 @@ const (
 	checksumBytes = 8
 	// maxTokenKeyBytes keeps a retry token small enough for a header. Reservations that it cannot
 	// list lapse by themselves.
-	maxTokenKeyBytes = clienthook.MaxRetryBytes
+	maxTokenKeyBytes = plumbing.MaxRetryBytes
 	// maxCount bounds the counters of a retry token.
 	maxCount = 1 << 20
 )
@@ -77,7 +77,7 @@ func decodeToken(cluster uint64, purpose []byte, text string) (t token, ok bool)
 
 const retryPurpose = "retry"
 
-func (s *Server) encodeRetry(r clienthook.Retry) string {
+func (s *Server) encodeRetry(r plumbing.Retry) string {
 	t := token{numbers: [3]uint64{r.Ticket, uint64(r.Conflicts), uint64(r.Timeouts)}}
 	if r.Snapshot != 0 {
 		t.keys = [][]byte{encodeVerified(r)}
@@ -91,7 +91,7 @@ func (s *Server) encodeRetry(r clienthook.Retry) string {
 	return s.encodeToken([]byte(retryPurpose), t)
 }
 
-func (s *Server) decodeRetry(text string) (r clienthook.Retry, err error) {
+func (s *Server) decodeRetry(text string) (r plumbing.Retry, err error) {
 	if text == "" {
 		return r, nil
 	}
@@ -112,7 +112,7 @@ func (s *Server) decodeRetry(text string) (r clienthook.Retry, err error) {
 
 // encodeVerified encodes a verified snapshot as a key. A node of release 0.4.0 accepts that as a
 // reservation without a ticket, and validates the commit as usual.
-func encodeVerified(r clienthook.Retry) []byte {
+func encodeVerified(r plumbing.Retry) []byte {
 	b := protowire.AppendVarint(kv.UserKey(nil, nil), uint64(r.Snapshot))
 	for _, span := range r.Current {
 		b = protowire.AppendBytes(protowire.AppendBytes(b, span.Key), span.End)
@@ -120,7 +120,7 @@ func encodeVerified(r clienthook.Retry) []byte {
 	return b
 }
 
-func decodeVerified(b []byte, r *clienthook.Retry) bool {
+func decodeVerified(b []byte, r *plumbing.Retry) bool {
 	at, n := protowire.ConsumeVarint(b)
 	if n < 0 || len(b) > 2*maxTokenKeyBytes {
 		return false

@@ -29,7 +29,7 @@ var prohibitions = []struct{ importers, imports, why string }{
 // entries keep S3 and age out of the node and the client.
 var restricted = map[string]string{
 	"cmd/clitest":                  "test",
-	"internal/clienthook":          "client server ops test",
+	"internal/friend":              "client server ops test",
 	"github.com/minio/minio-go/v7": "backup/target/s3",
 	"filippo.io/age":               "backup/format/agekey",
 	"backup/target/s3":             "cmd/internal/backupcmd test",
@@ -78,7 +78,7 @@ func forbidden(dir, target string, ours bool) string {
 	case ours && strings.HasSuffix(dir, "cmd") && strings.HasSuffix(target, "cmd") &&
 		!within(dir, composers):
 		return "commands share code through cmd/internal/cli and ops"
-	case !ours, within(target, top), dir == "internal/clienthook" && target == "client/core":
+	case !ours, within(target, top):
 		return ""
 	case layerOf(target) >= max(layerOf(dir), 1):
 		return "imports point downward"

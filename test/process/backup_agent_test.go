@@ -16,7 +16,7 @@ import (
 	backuphistory "github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/record"
@@ -267,7 +267,7 @@ func TestTheLogHoldsEveryKindOfRow(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := format.AllKeys()
-	export := bulk.Export(t.Context(), clienthook.Raw(cl), bulk.ExportOptions{Start: all.Start, End: all.End})
+	export := bulk.Export(t.Context(), friend.Of(cl), bulk.ExportOptions{Start: all.Start, End: all.End})
 	want, err := rows.Collect(export)
 	if err != nil {
 		t.Fatal(err)

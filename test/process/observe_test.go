@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/activitypb"
 )
 
@@ -94,7 +94,7 @@ func TestAForwardedQueryKeepsTheUsersPermissions(t *testing.T) {
 		var seen string
 		for i, entry := range c.Nodes {
 			other := uint64(2 - i)
-			err := clienthook.ConnectionsOf(cl).Call(t.Context(), entry.Listen,
+			err := friend.Of(cl).Call(t.Context(), entry.Listen,
 				func(ctx context.Context, conn grpc.ClientConnInterface) error {
 					reply, err := activitypb.NewHistoryClient(conn).Events(ctx,
 						&activitypb.EventsRequest{NodeId: other})

@@ -9,7 +9,7 @@ import (
 	flotilla "github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/canary"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -20,7 +20,7 @@ type txnRunner interface {
 	Begin(context.Context) *flotilla.Transaction
 }
 
-// txnEnv implements clienthook.Env in simulated time. The blocking transaction code runs in a
+// txnEnv implements plumbing.Env in simulated time. The blocking transaction code runs in a
 // coroutine that only events resume, so a run stays deterministic.
 type txnEnv struct {
 	s      *Sim
@@ -36,7 +36,8 @@ type txnEnv struct {
 
 func newTxnEnv(c *client, r *rand.Rand) *txnEnv {
 	e := &txnEnv{s: c.sim, c: c, rand: r, abort: func() {}}
-	e.runner = clienthook.NewTxnRunner(e, uint64(c.id+1)*(^kv.TicketClient+1)).(txnRunner)
+	clientID := uint64(c.id+1) * (^kv.TicketClient + 1)
+	e.runner = friend.Static[flotilla.Client]().NewTxnRunner(e, clientID)
 	return e
 }
 

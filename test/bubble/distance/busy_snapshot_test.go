@@ -9,7 +9,8 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/bubble"
 )
@@ -71,7 +72,7 @@ func TestANearbyReaderDoesNotDeadlockWithTransactions(t *testing.T) {
 
 // busyEnv fails every validation of reads until a time, as if their keys were being written.
 type busyEnv struct {
-	clienthook.Env
+	plumbing.Env
 	until    time.Time
 	reserved int // ranges, with reservations that are not brief
 }
@@ -96,10 +97,8 @@ func TestAReaderOfDistantRangesKeepsVerifying(t *testing.T) {
 	bubble.Run(t, func(t *testing.T, w *bubble.World) {
 		c := newCluster(t, w, regions)
 		prefix, keys := c.wide(100)
-		env := &busyEnv{Env: clienthook.EnvOf(c.db), until: time.Now().Add(kv.MaxTurn + 20*roundTrip)}
-		runner := clienthook.NewTxnRunner(env, ^kv.TicketClient+1).(interface {
-			Txn(context.Context, func(*client.Tx) error) error
-		})
+		env := &busyEnv{Env: friend.Of(c.db).Env(), until: time.Now().Add(kv.MaxTurn + 20*roundTrip)}
+		runner := friend.Static[client.Client]().NewTxnRunner(env, ^kv.TicketClient+1)
 		var rows int
 		c.must(runner.Txn(c.ctx, func(tx *client.Tx) error {
 			rows = 0
@@ -117,7 +116,7 @@ func TestAReaderOfDistantRangesKeepsVerifying(t *testing.T) {
 
 // stalledEnv never answers a verification, as if one of its ranges had no quorum.
 type stalledEnv struct {
-	clienthook.Env
+	plumbing.Env
 	stalled int
 }
 
@@ -135,10 +134,8 @@ func TestAReaderOfDistantRangesGivesUpOnAnUnavailableOne(t *testing.T) {
 	bubble.Run(t, func(t *testing.T, w *bubble.World) {
 		c := newCluster(t, w, regions)
 		prefix, _ := c.wide(100)
-		env := &stalledEnv{Env: clienthook.EnvOf(c.db)}
-		runner := clienthook.NewTxnRunner(env, ^kv.TicketClient+1).(interface {
-			Txn(context.Context, func(*client.Tx) error) error
-		})
+		env := &stalledEnv{Env: friend.Of(c.db).Env()}
+		runner := friend.Static[client.Client]().NewTxnRunner(env, ^kv.TicketClient+1)
 		start, end := []byte(prefix), []byte(prefix+"0060")
 		began := time.Now()
 		c.must(runner.Txn(c.ctx, func(tx *client.Tx) error {

@@ -1,37 +1,18 @@
-// Package clienthook gives nodes, the command line and the simulator access to parts of package
-// client that are not in its public API. Package client sets the hooks when it is initialized. The
-// hooks use any in place of that package's types, to avoid an import cycle.
-package clienthook
+// Package plumbing declares the types that package client shares with nodes, tools and the
+// simulator. It is not part of the supported API: the operations that use these types are reachable
+// only through internal/friend.
+package plumbing
 
 import (
 	"context"
-	"net"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
-
-// Raw returns the protocol-level interface of a *client.Client.
-//
-//lint:allow package-var set once, when package client is initialized
-var Raw func(client any) RawClient
-
-// Failure converts a response to an error of package client, or to nil for CodeOK.
-//
-//lint:allow package-var set once, when package client is initialized
-var Failure func(verb string, key []byte, r *kv.Response, cause error) error
-
-// NewTxnRunner returns a value with the Txn, View and Begin methods of client.Client, which
-// run in env. The high bits of clientID are used as the high bits of its reservation tickets.
-//
-//lint:allow package-var set once, when package client is initialized
-var NewTxnRunner func(env Env, clientID uint64) any
-
-// NewTestCluster is clienttest.New with a custom listener, which lets a test use a fake clock.
-//
-//lint:allow package-var set once, when package clienttest is initialized
-var NewTestCluster func(nodes int, listen func(addr string) (net.Listener, error)) (any, error)
 
 // RawClient sends protocol requests, whose keys are internal keys.
 type RawClient interface {
@@ -76,3 +57,36 @@ type Env interface {
 	WithTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc)
 	Random() uint64
 }
+
+// Connections makes unary calls to chosen addresses, with a client's credentials.
+type Connections interface {
+	// Addresses returns the endpoints and the known nodes' addresses, most promising first.
+	Addresses() []string
+	// Learn adds a node to those that the client tries when its endpoints fail.
+	Learn(node ids.NodeID, address, clientAddress string)
+	// RoundTrip estimates the round trip of a call that one node forwards to another.
+	RoundTrip() time.Duration
+	// Call calls f with the connection to an address. With the context that f is given, a node of
+	// another cluster refuses all calls.
+	Call(
+		ctx context.Context, addr string, f func(context.Context, grpc.ClientConnInterface) error,
+	) error
+}
+
+// EndedSession describes the end of a session.
+type EndedSession struct {
+	Found       bool     // the session or some of its keys existed
+	Deleted     [][]byte // the user keys that were deleted with it
+	Overwritten int      // its keys that had been overwritten or deleted
+}
+
+// Join adds the result of a further transaction.
+func (e EndedSession) Join(next EndedSession) EndedSession {
+	return EndedSession{
+		e.Found || next.Found, append(e.Deleted, next.Deleted...), e.Overwritten + next.Overwritten,
+	}
+}
+
+// HoldVerb is the Verb of a lost lock's client.Error. Its kind is ErrSessionEnded although the
+// session may be alive, so its text omits the kind.
+const HoldVerb = "hold lock"

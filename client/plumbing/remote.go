@@ -1,27 +1,8 @@
-package clienthook
+package plumbing
 
 import (
-	"context"
-
-	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
-)
-
-// EnvOf returns the environment in which a *client.Client runs its transactions. A node wraps it,
-// and passes it to NewTxnRunner, to make calls on behalf of a remote caller (client/remote.go).
-//
-//lint:allow package-var set once, when package client is initialized
-var EnvOf func(client any) Env
-
-// DoEach is like Env.DoAll for a *client.Client, but passes each response to handle as it arrives,
-// in the caller's goroutine. Deadlines are in the time of Env.Now. It sets each finished call to
-// nil, so that a slow one does not keep the others in memory.
-//
-//lint:allow package-var set once, when package client is initialized
-var DoEach func(
-	ctx context.Context, client any, calls []*core.Call,
-	handle func(index int, response *kv.Response, cause error),
 )
 
 // RemoteTxn is the commit of a remote caller, who has made any reads before.
