@@ -195,7 +195,7 @@ func (c *Client) Atomic(ctx context.Context, writes []Op) (Version, error) {
 	if err := fits(verb, writes[0].op.Key, &request); err != nil {
 		return 0, err
 	}
-	r, cause := c.do(ctx, &request)
+	r, cause := c.do(ctx, &request, nil)
 	if r.Code != kv.CodeOK {
 		return 0, atomicFailure(verb, writes, &r, cause)
 	}

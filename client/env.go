@@ -13,7 +13,7 @@ import (
 type liveEnv struct{ c *Client }
 
 func (e liveEnv) Do(ctx context.Context, request *kv.Request) (kv.Response, error) {
-	return e.c.do(ctx, request)
+	return e.c.do(ctx, request, nil)
 }
 
 func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Response, error) {
@@ -57,7 +57,7 @@ func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respons
 // DoEach is like plumbing.Env.DoAll, but passes each response to handle as it arrives, in the
 // caller's goroutine. Deadlines are in the time of Env.Now. It sets each finished call to nil, so
 // that a slow one does not keep the others in memory.
-func (e internalClient) DoEach(
+func (r internalClient) DoEach(
 	ctx context.Context, calls []*core.Call, handle func(int, *kv.Response, error),
 ) {
 	type reply struct {
@@ -66,16 +66,16 @@ func (e internalClient) DoEach(
 	}
 	replies, done := make(chan reply, len(calls)), make(chan struct{}, oneResponse)
 	for i, call := range calls {
-		call.Done = func(r *kv.Response) {
-			replies <- reply{i, new(*r)}
+		call.Done = func(resp *kv.Response) {
+			replies <- reply{i, new(*resp)}
 			select {
 			case done <- struct{}{}:
 			default:
 			}
 		}
 	}
-	interrupted := e.c.interruption() // once, because one may come between two waits
-	cause := e.c.start(ctx, func(k *core.Core, now time.Duration) {
+	interrupted := r.c.interruption() // once, because one may come between two waits
+	cause := r.c.start(ctx, func(k *core.Core, now time.Duration) {
 		for _, call := range calls {
 			k.Start(now, call)
 		}
@@ -94,17 +94,17 @@ func (e internalClient) DoEach(
 		}
 	}
 	for left := len(calls); left > 0; {
-		cause = liveEnv(e).awaitUntil(ctx, interrupted, done, cancel)
+		cause = liveEnv(r).awaitUntil(ctx, interrupted, done, cancel)
 		for ; len(replies) > 0; left-- {
-			r, why := <-replies, cause
-			switch deadline := calls[r.index].Deadline; {
-			case r.Code != kv.CodeUnavailable && r.Code != kv.CodeUnknownOutcome:
+			got, why := <-replies, cause
+			switch deadline := calls[got.index].Deadline; {
+			case got.Code != kv.CodeUnavailable && got.Code != kv.CodeUnknownOutcome:
 				why = nil
-			case why == nil && deadline != 0 && e.c.now() >= deadline:
+			case why == nil && deadline != 0 && r.c.now() >= deadline:
 				why = context.DeadlineExceeded
 			}
-			calls[r.index] = nil
-			handle(r.index, r.Response, why)
+			calls[got.index] = nil
+			handle(got.index, got.Response, why)
 		}
 	}
 }

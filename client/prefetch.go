@@ -21,6 +21,12 @@ type prefetch struct {
 	reply *adminpb.LookupReply // nil after a failure
 }
 
+// WithPrefetch makes Open look up the ranges of some internal keys while it connects. That saves
+// the first call to each of them a round trip.
+func (internalFuncs) WithPrefetch(keys [][]byte) Option {
+	return func(o *options) { o.prefetch = keys }
+}
+
 // startPrefetches looks up internal keys at an endpoint.
 func (c *Client) startPrefetches(addr string, keys [][]byte) (started []*prefetch) {
 	for _, key := range keys {

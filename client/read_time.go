@@ -162,11 +162,11 @@ func (c *Client) getAt(ctx context.Context, key, k []byte, opts []GetOption) (Re
 	if err != nil {
 		return Result{}, readTimeError("get", key, err)
 	}
-	r, cause := c.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: k, Timestamp: at, Flags: flags})
+	r, cause := c.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: k, Timestamp: at, Flags: flags}, nil)
 	if r.Code == kv.CodeBelowThreshold && m.stale > 0 {
 		// the snapshot was garbage collected; read current data, which also satisfies the staleness
 		// bound
-		r, cause = c.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: k})
+		r, cause = c.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: k}, nil)
 	}
 	return getResult(key, &r, cause)
 }

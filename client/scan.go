@@ -160,7 +160,7 @@ func (c *Client) touch(ctx context.Context, req *kv.Request) {
 	ticker := time.NewTicker(touchEvery)
 	defer ticker.Stop()
 	for ctx.Err() == nil {
-		if _, cause := c.do(ctx, req); cause != nil {
+		if _, cause := c.do(ctx, req, nil); cause != nil {
 			return
 		}
 		select {

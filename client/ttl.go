@@ -60,7 +60,7 @@ func (c *Client) PutWith(
 	if err != nil {
 		return 0, err
 	}
-	r, cause := c.do(ctx, &request)
+	r, cause := c.do(ctx, &request, nil)
 	if r.Code != kv.CodeOK {
 		return 0, failure("put", key, &r, cause)
 	}

@@ -60,7 +60,7 @@ func (c *Client) Get(ctx context.Context, key []byte, opts ...GetOption) (Result
 	if len(opts) > 0 {
 		return c.getAt(ctx, key, k, opts)
 	}
-	r, cause := c.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: k})
+	r, cause := c.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: k}, nil)
 	return getResult(key, &r, cause)
 }
 
@@ -148,7 +148,7 @@ func (c *Client) AddWith(
 	}
 	r, cause := c.do(ctx, &kv.Request{
 		Verb: kv.VerbAdd, Key: k, Value: strconv.AppendInt(nil, delta, 10), Lifetime: lifetime,
-	})
+	}, nil)
 	if r.Code != kv.CodeOK {
 		return 0, failure(verb, key, &r, cause)
 	}
@@ -171,7 +171,7 @@ func (c *Client) write(
 	if err := fits(verb, key, request); err != nil {
 		return 0, err
 	}
-	r, cause := c.do(ctx, request)
+	r, cause := c.do(ctx, request, nil)
 	if r.Code != kv.CodeOK {
 		return 0, failure(verb, key, &r, cause)
 	}

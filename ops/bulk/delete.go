@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 )
 
 // DeleteSpan is client.Client.DeleteRangeSnapshot, and calls progress with the running count after
@@ -12,5 +12,5 @@ import (
 func DeleteSpan(
 	ctx context.Context, c *client.Client, start, end []byte, progress func(keys uint64),
 ) (deleted int64, before client.Version, err error) {
-	return c.DeleteRangeSnapshot(clienthook.WithDeleteProgress(ctx, progress), start, end)
+	return friend.Of(c).DeleteRange(ctx, start, end, progress)
 }

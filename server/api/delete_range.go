@@ -3,8 +3,9 @@ package api
 import (
 	"cmp"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -24,7 +25,7 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 	if err != nil {
 		return nil, err
 	}
-	resp, err := c.deletePages(&kv.Request{
+	resp, err := c.deletePages(friend.Of(c.s.client).EnvWithProgress, &kv.Request{
 		Verb: kv.VerbDeleteRange, Key: span.Key, End: span.End,
 		Timestamp: hlc.Timestamp(r.Snapshot),
 	})
@@ -47,8 +48,11 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 }
 
 // deletePages runs a range deletion for as long as it makes progress.
-func (c *call) deletePages(r *kv.Request) (kv.Response, error) {
+func (c *call) deletePages(
+	newEnv func(progress func(keys uint64)) plumbing.Env, r *kv.Request,
+) (kv.Response, error) {
 	ctx, keepAlive, cancel := ctxtime.WithIdleTimeout(c.ctx, longTimeout)
 	defer cancel()
-	return c.runner.Do(clienthook.WithDeleteProgress(ctx, func(uint64) { keepAlive() }), r)
+	c.env.Env = newEnv(func(uint64) { keepAlive() }) // below the runner's permission checks
+	return c.runner.Do(ctx, r)
 }

@@ -7,21 +7,25 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/flotilla-kv/flotilla/internal/clienthook"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // slowDeleter deletes ten pages of one key each.
 type slowDeleter struct {
-	runner
-	perPage time.Duration
+	plumbing.Env
+	perPage  time.Duration
+	progress func(keys uint64)
 }
 
 func (d slowDeleter) Do(ctx context.Context, _ *kv.Request) (r kv.Response, _ error) {
 	for r.Count < 10 && ctxtime.Sleep(ctx, d.perPage) == nil {
 		r.Count++
-		clienthook.DeleteProgress(ctx)(uint64(r.Count))
+		d.progress(uint64(r.Count))
+	}
+	if ctx.Err() != nil {
+		r.Code = kv.CodeUnknownOutcome
 	}
 	return r, ctx.Err()
 }
@@ -47,8 +51,10 @@ func TestRangeDeletionTimesOutOnlyWithoutProgress(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer c.cancel()
-			c.runner = slowDeleter{perPage: tc.perPage}
-			if r, err := c.deletePages(nil); r.Count != tc.deleted || !errors.Is(err, tc.err) {
+			r, err := c.deletePages(func(progress func(uint64)) plumbing.Env {
+				return slowDeleter{perPage: tc.perPage, progress: progress}
+			}, &kv.Request{Verb: kv.VerbDeleteRange})
+			if r.Count != tc.deleted || !errors.Is(err, tc.err) {
 				t.Errorf("%+v: deleted %d keys: %v", tc, r.Count, err)
 			}
 		})

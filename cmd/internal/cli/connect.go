@@ -146,7 +146,7 @@ func (a *App) openWithin(
 	ctx context.Context, t endpoints.Target, limit time.Duration,
 ) (*client.Client, error) {
 	last, dialer := &lastErrors{byEndpoint: map[string]error{}}, a.newDialer()
-	opts := append(ops.OpenOptions(ctx), client.WithOpenTimeout(limit),
+	opts := append(ops.OpenOptions(ctx), ops.PrefetchOption(ctx), client.WithOpenTimeout(limit),
 		client.WithDialOptions(grpc.WithContextDialer(dialer.Dial)),
 		client.WithDialOptions(grpc.WithChainUnaryInterceptor(last.record)))
 	if t.Token != "" {
