@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -80,7 +81,7 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 	if len(data) > maxRulesBytes {
 		return nil, fmt.Errorf("the rules file exceeds %d bytes", maxRulesBytes)
 	}
-	if data, err = kvfile.DecodeText(data); err != nil {
+	if data, err = textfile.Decode(data); err != nil {
 		return nil, fmt.Errorf("the rules are malformed: %w", err)
 	}
 	if len(bytes.TrimSpace(data)) == 0 {

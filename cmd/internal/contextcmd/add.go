@@ -120,13 +120,10 @@ func readToken(cmd *cobra.Command, a *cli.App, file string) (string, error) {
 		a.Logf("Paste the token, then press Ctrl-D on an empty line.")
 	}
 	text, err := io.ReadAll(kvfile.NewInput(cmd.Context(), io.LimitReader(in, maxTokenBytes)))
-	if err == nil {
-		text, err = kvfile.DecodeMarked(text) // some shells write UTF-16
-	}
 	if err != nil {
 		return "", fmt.Errorf("read the token: %w", err)
 	}
-	return string(text), nil
+	return string(text), nil // certs.ParseToken decodes it
 }
 
 func save(name, path string, c endpoints.Context, replace bool) error {

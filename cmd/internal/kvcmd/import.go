@@ -60,10 +60,10 @@ type importLine struct {
 func (l *importLine) bytes() int { return len(l.key) + len(l.value) }
 
 const importHelp = `Import keys and values from a file or stdin. The input can be JSON Lines, or text delimited by
-tabs, commas, semicolons or pipes, with any byte-order mark and line endings. The format is
-detected from the first 256 KiB. If that part is ambiguous or malformed, nothing is written and
-the error names the flag to add. --dry-run prints the records instead of writing them, showing
-tabs in the data as ␉ and newlines as ␊.
+tabs, commas, semicolons or pipes, with any line endings. Text is UTF-8, or UTF-16 with a
+byte-order mark, unless --encoding is set. The format is detected from the first 256 KiB. If that
+part is ambiguous or malformed, nothing is written and the error names the flag to add. --dry-run
+prints the records instead of writing them, showing tabs in the data as ␉ and newlines as ␊.
 
   tsv    key, tab, value; tabs, newlines and backslashes are escaped as \t, \n and \\
   csv    key, separator, value, as spreadsheets write them: a quoted field may contain

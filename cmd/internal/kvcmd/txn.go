@@ -97,9 +97,6 @@ func readScript(ctx context.Context, a *cli.App, file string) ([]byte, error) {
 		err = fmt.Errorf("it exceeds %d MiB, and a transaction writes at most %d MiB: split it",
 			maxScriptBytes>>20, client.MaxTxnBytes>>20)
 	}
-	if err == nil {
-		text, err = kvfile.DecodeMarked(text) // some editors and shells write UTF-16
-	}
 	if err != nil {
 		return nil, fmt.Errorf("read the script: %w", err)
 	}

@@ -26,11 +26,7 @@ func readBack(file []byte, whole bool, r Options) (all []client.KeyValue, f form
 	if err != nil {
 		return nil, f, err
 	}
-	text, err := f.decode(bytes.NewReader(file))
-	if err != nil {
-		return nil, f, err
-	}
-	for s := newReader(text, f); ; {
+	for s := newReader(f.decode(bytes.NewReader(file)), f); ; {
 		r, err := s.Next()
 		if errors.Is(err, io.EOF) {
 			return all, f, nil

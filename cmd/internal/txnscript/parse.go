@@ -10,7 +10,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
-	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
 // Step is one statement of a script. An if statement includes its branches.
@@ -58,7 +58,7 @@ func scriptError(line int, format string, args ...any) error {
 
 // Parse parses a script and checks it against the transaction limits.
 func Parse(data []byte, inHex bool) ([]Step, error) {
-	text, err := kvfile.DecodeText(data)
+	text, err := textfile.Decode(data)
 	if err != nil {
 		return nil, cli.Usagef("%v", err)
 	}
