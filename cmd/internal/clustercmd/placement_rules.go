@@ -103,6 +103,9 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return nil, errors.New("the rules are malformed: unexpected data after the JSON object")
 	}
+	if err := kvfile.CheckJSONEscapes(data); err != nil {
+		return nil, fmt.Errorf("the rules are malformed: %w", err)
+	}
 	set := &parsedRules{RuleSet: &metapb.RuleSet{}, unversioned: f.Version == nil}
 	if f.Version != nil {
 		set.Version = *f.Version
@@ -116,7 +119,7 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 		if r.Keyspace != "" && r.Prefix == nil && r.PrefixB64 == nil {
 			continue
 		}
-		if p.Prefix, err = kvfile.TextOrBase64Field("prefix", r.Prefix, r.PrefixB64, data); err != nil {
+		if p.Prefix, err = kvfile.TextOrBase64Field("prefix", r.Prefix, r.PrefixB64); err != nil {
 			return nil, fmt.Errorf("rule %d (%s): %w; the prefix \"\" matches all keys", i+1, r.Name,
 				err)
 		}

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -167,13 +168,25 @@ func decodeJSON(line []byte, r *Record) (key, value []byte, err error) {
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return nil, nil, errors.New("more than one JSON object; jq -c . writes one per line")
 	}
-	if key, err = TextOrBase64Field("key", r.Key, r.KeyB64, line); err != nil {
+	if err := CheckJSONEscapes(line); err != nil {
 		return nil, nil, err
 	}
-	if value, err = TextOrBase64Field("value", r.Value, r.ValueB64, line); err != nil {
+	if key, err = TextOrBase64Field("key", r.Key, r.KeyB64); err != nil {
+		return nil, nil, err
+	}
+	if value, err = TextOrBase64Field("value", r.Value, r.ValueB64); err != nil {
 		return nil, nil, err
 	}
 	return key, value, nil
+}
+
+// CheckJSONEscapes rejects an unpaired surrogate in JSON that has been decoded without an error.
+// encoding/json silently replaces it with U+FFFD, which changes the data.
+func CheckJSONEscapes(text []byte) error {
+	if !jsontext.Value(text).IsValid(jsontext.AllowDuplicateNames(true)) {
+		return errors.New(`a broken \u escape is half of a surrogate pair: complete it, or give the field in base64`)
+	}
+	return nil
 }
 
 const otherFields = "; if the fields have other names, convert them with jq -c '{key: (.NAME | tostring), value: (.NAME | tostring)}'"
@@ -208,7 +221,7 @@ func DescribeJSONError(err error) string {
 
 // TextOrBase64Field returns the bytes of a JSON field that is given either as text (name) or as
 // base64 (name_b64). Exactly one of the two must be set.
-func TextOrBase64Field(name string, text, b64 *string, line []byte) ([]byte, error) {
+func TextOrBase64Field(name string, text, b64 *string) ([]byte, error) {
 	switch {
 	case text == nil && b64 == nil:
 		return nil, fmt.Errorf("no %s and no %s_b64%s", name, name, otherFields)
@@ -220,12 +233,6 @@ func TextOrBase64Field(name string, text, b64 *string, line []byte) ([]byte, err
 			return nil, fmt.Errorf("%s_b64: %w", name, err)
 		}
 		return b, nil
-	}
-	// encoding/json silently replaces an unpaired surrogate with U+FFFD, which changes the data.
-	intended := bytes.Contains(line, []byte("\uFFFD")) ||
-		bytes.Contains(bytes.ToLower(line), []byte(`\ufffd`))
-	if strings.ContainsRune(*text, utf8.RuneError) && !intended {
-		return nil, fmt.Errorf("%s: a broken \\u escape", name)
 	}
 	return []byte(*text), nil
 }

@@ -204,6 +204,7 @@ func TestImportReportsMalformedLine(t *testing.T) {
 		{"none", "jsonl", `{"key":"a"}`, "no value and no value_b64"},
 		{"base64", "jsonl", `{"key":"a","value_b64":"?"}`, "value_b64"},
 		{"surrogate", "jsonl", `{"key":"a","value":"\ud800"}`, "broken"},
+		{"surrogate beside U+FFFD", "jsonl", `{"key":"\ufffd","value":"\ud800"}`, "broken"},
 		{"bytes", "jsonl", "{\"key\":\"a\",\"value\":\"\xff\"}", "not valid UTF-8"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
