@@ -62,11 +62,7 @@ func UnknownVariables(environ []string) (unknown []UnknownVariable) {
 			continue
 		}
 		v := UnknownVariable{humanize.Printable(ShortWord(name)), "correct its name, or unset it"}
-		var candidates cobra.Command
-		for _, k := range known {
-			candidates.AddCommand(&cobra.Command{Use: k, Run: func(*cobra.Command, []string) {}})
-		}
-		if similar := nearest(&candidates, setting); similar != "" {
+		if similar := Nearest(setting, known...); similar != "" {
 			v.Advice = "did you mean " + variablePrefix + similar + "?"
 		}
 		unknown = append(unknown, v)

@@ -27,8 +27,9 @@ func NodesCommand(a *cli.App) *cobra.Command {
 
 func nodesLsCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:   "ls",
-		Short: "List nodes with their state, replicas, leaders, data and load",
+		Use:        "ls",
+		SuggestFor: []string{"list"},
+		Short:      "List nodes with their state, replicas, leaders, data and load",
 		Long: `List the nodes. DATA is the total size of a node's replicas. LOAD is the cost of the ranges that
 it leads: CPU time in cores, and bytes read and written per second. For a node that is draining or
 being decommissioned, the list also shows what remains to be moved.

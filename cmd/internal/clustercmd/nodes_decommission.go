@@ -10,8 +10,9 @@ import (
 func decommissionCommand(a *cli.App) *cobra.Command {
 	w := membershipChange{app: a, want: metapb.NodeStanding_NODE_STANDING_DECOMMISSIONING}
 	cmd := &cobra.Command{
-		Use:   "decommission NODE...",
-		Short: "Move all replicas off nodes and remove the nodes permanently",
+		Use:        "decommission NODE...",
+		SuggestFor: []string{"delete", "remove", "rm"},
+		Short:      "Move all replicas off nodes and remove the nodes permanently",
 		Long: `Move all leaders and replicas off the given nodes, to other nodes that the placement rules allow.
 Once a node holds no replicas it is decommissioned: the cluster no longer counts it, and it can
 only rejoin as a new node with an empty data directory. Dead nodes can be decommissioned too.

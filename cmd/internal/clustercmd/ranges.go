@@ -156,8 +156,9 @@ func RangesCommand(a *cli.App) *cobra.Command {
 func rangesLsCommand(a *cli.App) *cobra.Command {
 	var s cli.SpanFlags
 	cmd := &cobra.Command{
-		Use:   "ls",
-		Short: "List the ranges in key order",
+		Use:        "ls",
+		SuggestFor: []string{"list"},
+		Short:      "List the ranges in key order",
 		Long: `List the ranges in key order. LEADER is "dormant" for an idle range that has left memory, and elects
 a leader when a request needs one. It is "dormant(unavailable)" if that range cannot elect one.`,
 		Args: cli.ExactArgs(0),

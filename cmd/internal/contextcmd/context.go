@@ -122,9 +122,10 @@ func (r report) credentials() string {
 
 func lsCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:   "ls",
-		Short: "List the contexts; * marks the current one",
-		Args:  cli.ExactArgs(0),
+		Use:        "ls",
+		SuggestFor: []string{"list"},
+		Short:      "List the contexts; * marks the current one",
+		Args:       cli.ExactArgs(0),
 		RunE: func(*cobra.Command, []string) error {
 			names, err := endpoints.ContextNames()
 			if err != nil {
@@ -179,9 +180,10 @@ func printContexts(a *cli.App, all []report, current string) error {
 
 func rmCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:   "rm NAME...",
-		Short: "Remove contexts; their certificates and tokens stay valid",
-		Args:  cli.RangeArgs(1, cli.UnlimitedArgs),
+		Use:        "rm NAME...",
+		SuggestFor: []string{"delete", "remove"},
+		Short:      "Remove contexts; their certificates and tokens stay valid",
+		Args:       cli.RangeArgs(1, cli.UnlimitedArgs),
 		RunE: func(_ *cobra.Command, names []string) error {
 			var errs []error
 			for _, name := range names {

@@ -22,9 +22,10 @@ import (
 
 func lsCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use:   "ls",
-		Short: "List keyspaces with their range, revision and size, including history",
-		Args:  cli.ExactArgs(0),
+		Use:        "ls",
+		SuggestFor: []string{"list"},
+		Short:      "List keyspaces with their range, revision and size, including history",
+		Args:       cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := ops.PrefetchKeyspaces(cmd.Context())
 			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {

@@ -17,8 +17,9 @@ func addCommand(a *cli.App) *cobra.Command {
 	var inHex bool
 	var ttl cli.TTLFlag
 	cmd := &cobra.Command{
-		Use:   "add KEY [DELTA]",
-		Short: "Add to a counter atomically, and print the sum",
+		Use:        "add KEY [DELTA]",
+		SuggestFor: []string{"incr"},
+		Short:      "Add to a counter atomically, and print the sum",
 		Long: `Add DELTA to a counter atomically, and print the sum. DELTA may be negative, and defaults to 1. A
 counter is a key whose value is a decimal integer, and a missing key counts as 0. If the value is
 not an integer, or the sum does not fit into 64 bits, nothing is written and the exit code is 4.

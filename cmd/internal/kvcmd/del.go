@@ -19,8 +19,9 @@ func delCommand(a *cli.App) *cobra.Command {
 	var s cli.SpanFlags
 	var toEnd bool
 	cmd := &cobra.Command{
-		Use:   "del [KEY...]",
-		Short: "Delete keys or a span of keys",
+		Use:        "del [KEY...]",
+		SuggestFor: []string{"delete", "remove", "rm"},
+		Short:      "Delete keys or a span of keys",
 		Long: `Delete the given keys, or all keys in a span. --start without --end selects every key from --start
 onward. On a terminal you must confirm this with --to-end; in a script the command deletes the
 keys and prints a note.

@@ -24,8 +24,9 @@ func getCommand(a *cli.App) *cobra.Command {
 	var raw, inHex bool
 	var as cli.ReadTimeFlags
 	cmd := &cobra.Command{
-		Use:   "get KEY...",
-		Short: "Print a key's value (exit code 3 if the key does not exist)",
+		Use:        "get KEY...",
+		SuggestFor: []string{"cat", "read"},
+		Short:      "Print a key's value (exit code 3 if the key does not exist)",
 		Long: `Print the value of one key, or several keys and values in the format of kv scan. If a key does
 not exist, the others are still printed and the exit code is 3. With -o json, a key with a TTL
 has the time at which it expires.`,

@@ -17,8 +17,9 @@ func putCommand(a *cli.App) *cobra.Command {
 	var inHex bool
 	var ttl cli.TTLFlag
 	cmd := &cobra.Command{
-		Use:   "put KEY VALUE",
-		Short: "Write a value; if VALUE is -, read it from stdin",
+		Use:        "put KEY VALUE",
+		SuggestFor: []string{"set", "write"},
+		Short:      "Write a value; if VALUE is -, read it from stdin",
 		Example: `  flotilla kv put hello world
   flotilla kv put session/42 ada --ttl 30m
   flotilla kv put photo - < photo.jpg`,

@@ -22,8 +22,9 @@ func scanCommand(a *cli.App) *cobra.Command {
 	var reverse, keysOnly bool
 	var as cli.ReadTimeFlags
 	cmd := &cobra.Command{
-		Use:   "scan [PREFIX]",
-		Short: "Print keys and values from one snapshot, in key order",
+		Use:        "scan [PREFIX]",
+		SuggestFor: []string{"ls", "list", "keys", "range"},
+		Short:      "Print keys and values from one snapshot, in key order",
 		Long: `Print keys and values from one snapshot, in key order. Each line has a key, a tab and a value.
 Tabs, newlines and backslashes in the data are escaped as \t, \n and \\.
 

@@ -55,9 +55,10 @@ func RecoverCommand(a *cli.App) *cobra.Command {
 	var gone []string
 	var all bool
 	cmd := &cobra.Command{
-		Use:   "recover RANGE --keep NODE",
-		Short: "Recover a range from one node's replica after divergence or loss of quorum",
-		Long:  rangeHelp,
+		Use:        "recover RANGE --keep NODE",
+		SuggestFor: []string{"settle"},
+		Short:      "Recover a range from one node's replica after divergence or loss of quorum",
+		Long:       rangeHelp,
 		Example: `  flotilla ranges recover r7 --keep n3
   flotilla kv import --format jsonl r7-n1.jsonl`,
 		Args: cli.RangeArgs(0, 1),

@@ -2,7 +2,6 @@ package rootcmd
 
 import (
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
@@ -36,20 +35,16 @@ func TestSuggestionsAreNeverUnexpectedlyDestructive(t *testing.T) {
 	}
 	deletions := []string{"del", "rm", "delete", "remove", "settle", "end"}
 	for _, g := range groups {
-		for command, synonyms := range cli.Synonyms(g.CommandPath()) {
-			c, rest, err := root.Find(strings.Fields(command)[1:])
-			if err != nil || len(rest) > 0 || c.CommandPath() != command {
-				t.Errorf("command %s does not exist", command)
-			} else if !cli.IsDestructive(c.Name()) {
-				words = append(words, strings.Fields(synonyms)...)
+		for _, c := range g.Commands() {
+			if !cli.IsDestructive(c.Name()) {
+				words = append(words, c.SuggestFor...)
 			}
 		}
 	}
 	for _, g := range groups {
 		for _, w := range words {
 			intended := cli.SuggestCommand(g, w)
-			verb := intended[strings.LastIndex(intended, " ")+1:]
-			if cli.IsDestructive(verb) && !slices.Contains(deletions, w) && w != "sett" {
+			if cli.IsDestructive(intended) && !slices.Contains(deletions, w) {
 				t.Errorf("%s %s: did you mean %q?", g.CommandPath(), w, intended)
 			}
 		}

@@ -44,8 +44,8 @@ func (s *shell) execute(ctx context.Context, text string) int {
 	}
 	// The lines after a begin that failed must not run alone, even if it has a typo or the spelling
 	// of SQL or Redis.
-	if code != cli.ExitOK && (s.txn != nil || cli.IsTypo(l.Verb, "begin") || l.Verb == "multi" ||
-		l.Verb == "start" && strings.Contains(strings.ToLower(text), "transaction")) {
+	if code != cli.ExitOK && (s.txn != nil || cli.Nearest(l.Verb, "begin") != "" ||
+		l.Verb == "multi" || l.Verb == "start" && strings.Contains(strings.ToLower(text), "transaction")) {
 		s.fail()
 	}
 	return code

@@ -23,7 +23,7 @@ func TestNothingOfAFailedTransactionOrBlockIsWritten(t *testing.T) {
 		"begin work\nput a 1\ncommit", "START TRANSACTION;\nput a 1\ncommit", "begin '\nput a 1\ncommit",
 		"if a is\nthen\nput a 1\nend", "if 'a\nthen\nif b absent\nthen\nend\nput a 1\nend",
 		"if a absent\nthen\nput a 1\ncommit\nend", "if a = 5\nthen\nrollback\nelse\nput a 1\nend",
-		"begn\nput a 1\ncommit", "iff a = 5\nthen\nput a 1\nend",
+		"begn\nput a 1\ncommit", "beign\nput a 1\ncommit", "iff a = 5\nthen\nput a 1\nend",
 	}
 	for _, bad := range []string{
 		"add b 1", "put b", "put 'b", "pt b 1", "put b 1 --ttl x", "begin", "commit now", "del --prefix b",

@@ -101,6 +101,9 @@ func (s *Splitter) words(text string) ([]Word, error) {
 	return words, err
 }
 
+// kvVerb matches the verbs before which the word kv is dropped.
+var kvVerb = regexp.MustCompile(`^(put|get|scan|count|watch|cas|add|txn|export|import|del)$`)
+
 // CutVerb accepts the habits of other shells: a pasted "flotilla kv", "GET" and "commit;".
 func CutVerb(words []Word) (verb string, rest []Word) {
 	if len(words) > 0 && words[0].Text == "flotilla" {
@@ -110,7 +113,7 @@ func CutVerb(words []Word) (verb string, rest []Word) {
 		return "", nil
 	}
 	if verb = canonical(words[0].Text); verb == "kv" && len(words) > 1 {
-		if sub := canonical(words[1].Text); sub != "" && cli.KVVerb(sub) == sub {
+		if sub := canonical(words[1].Text); kvVerb.MatchString(sub) {
 			return sub, words[2:]
 		}
 	}

@@ -146,7 +146,7 @@ func (s *parser) statement(l Line) (steps []Step, err error) {
 		return nil
 	})
 	if cmd == nil {
-		return nil, fmt.Errorf("unknown statement %q%s: a line must start with get, put, delete, scan, if, then, else, end or #", cli.ShortWord(l.Verb), suggestVerb(l.Verb))
+		return nil, fmt.Errorf("unknown statement %q: a line must start with get, put, delete, scan, if, then, else, end or #", cli.ShortWord(l.Verb))
 	}
 	if s.hex {
 		l.Args = append([]string{"--hex"}, l.Args...)
@@ -161,17 +161,6 @@ func (s *parser) statement(l Line) (steps []Step, err error) {
 		steps[i].line = s.line
 	}
 	return steps, err
-}
-
-// suggestVerb returns a hint if word is a synonym for get, put or delete.
-func suggestVerb(word string) string {
-	switch verb := cli.KVVerb(word); verb {
-	case "get", "put":
-		return fmt.Sprintf(" (did you mean %s?)", verb)
-	case "del":
-		return " (did you mean delete?)"
-	}
-	return ""
 }
 
 // branch parses an if statement up to and including its end keyword. l is the statement's
