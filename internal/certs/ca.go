@@ -11,7 +11,6 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"math/big"
 	"net"
 	"os"
 	"path/filepath"
@@ -242,15 +241,10 @@ func (a *CA) sign(
 		return nil, fmt.Errorf("invalid validity period of %d days: it must be 1 to %d",
 			days, maxDays)
 	}
-	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
-	if err != nil {
-		return nil, fmt.Errorf("generate a serial number: %w", err)
-	}
 	now := a.now()
 	from, until := now.Add(-backdate), now.AddDate(0, 0, days)
 	switch {
 	case by == of && of.SerialNumber != nil:
-		serial = of.SerialNumber
 		from = slices.MinFunc([]time.Time{from, of.NotBefore}, time.Time.Compare)
 		until = slices.MaxFunc([]time.Time{until, of.NotAfter}, time.Time.Compare)
 	case by == of:
@@ -260,7 +254,7 @@ func (a *CA) sign(
 	case until.After(by.NotAfter):
 		until = by.NotAfter // a certificate is useless after its CA expires
 	}
-	of.SerialNumber, of.NotBefore, of.NotAfter = serial, from, until
+	of.NotBefore, of.NotAfter = from, until // without a serial number, it gets a random one
 	der, err := x509.CreateCertificate(rand.Reader, of, by, public, a.key)
 	if err != nil {
 		return nil, fmt.Errorf("sign a certificate: %w", err)

@@ -61,9 +61,7 @@ func NewUserToken(dir string) (*Token, error) {
 		return nil, err
 	}
 	t := &Token{kind: userToken, pin: pinOf(all[0]), secret: make([]byte, secretBytes)}
-	if _, err := rand.Read(t.secret); err != nil {
-		return nil, fmt.Errorf("generate a token: %w", err)
-	}
+	_, _ = rand.Read(t.secret) // never fails
 	return t, nil
 }
 
@@ -125,9 +123,7 @@ func (a *CA) Invite(valid time.Duration) (*Token, time.Time, error) {
 	expires := a.now().Add(valid)
 	t := &Token{kind: joinToken, pin: pinOf(a.cert), secret: make([]byte, claimBytes)}
 	binary.BigEndian.PutUint64(t.secret, uint64(expires.UnixMilli()))
-	if _, err := rand.Read(t.secret[8:]); err != nil {
-		return nil, expires, fmt.Errorf("generate a token: %w", err)
-	}
+	_, _ = rand.Read(t.secret[8:]) // never fails
 	mac, err := a.mac(t.secret)
 	t.secret = append(t.secret, mac...)
 	return t, expires, err
