@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/internal/textfile"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -80,7 +81,7 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 	if len(data) > maxRulesBytes {
 		return nil, fmt.Errorf("the rules file exceeds %d bytes", maxRulesBytes)
 	}
-	if data, err = kvfile.DecodeText(data); err != nil {
+	if data, err = textfile.Decode(data); err != nil {
 		return nil, fmt.Errorf("the rules are malformed: %w", err)
 	}
 	if len(bytes.TrimSpace(data)) == 0 {
@@ -102,6 +103,9 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return nil, errors.New("the rules are malformed: unexpected data after the JSON object")
 	}
+	if err := kvfile.CheckJSONEscapes(data); err != nil {
+		return nil, fmt.Errorf("the rules are malformed: %w", err)
+	}
 	set := &parsedRules{RuleSet: &metapb.RuleSet{}, unversioned: f.Version == nil}
 	if f.Version != nil {
 		set.Version = *f.Version
@@ -115,7 +119,7 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 		if r.Keyspace != "" && r.Prefix == nil && r.PrefixB64 == nil {
 			continue
 		}
-		if p.Prefix, err = kvfile.TextOrBase64Field("prefix", r.Prefix, r.PrefixB64, data); err != nil {
+		if p.Prefix, err = kvfile.TextOrBase64Field("prefix", r.Prefix, r.PrefixB64); err != nil {
 			return nil, fmt.Errorf("rule %d (%s): %w; the prefix \"\" matches all keys", i+1, r.Name,
 				err)
 		}
