@@ -24,9 +24,9 @@ import (
 //
 //   - This leader renews the session. It acknowledges the renewal of a listed session only after a
 //     later checkpoint is applied (awaitCheckpoint).
-//   - Another leader renews it, possibly on a release without checkpoints. A leader serves only
-//     after committing an entry of its term, so every later leader has that entry. A checkpoint is
-//     valid only in the term that directly follows its own in the log (beginTerm).
+//   - Another leader renews it. A leader serves only after committing an entry of its term, so
+//     every later leader has that entry. A checkpoint is valid only in the term that directly
+//     follows its own in the log (beginTerm).
 //   - The session is renewed in another range, between a split and a merge. Absorbing a range
 //     invalidates the checkpoint, and the leader lists nothing until it has reloaded the sessions.
 //   - A new lease reuses the ID. If its row is written after the checkpoint, its version is above

@@ -32,7 +32,7 @@ func (t *Tail) CheckLosses(ctx context.Context) error {
 	case t.At <= promotion:
 		return fmt.Errorf("%w: the old primary has uploaded nothing since the promotion; start it and its backup agent, and run the command again", ErrLossesIncomplete)
 	}
-	return fmt.Errorf("%w: it ends at %s, and the old primary has not reported that it is offline; start its backup agent, of a release after 0.5.0, and run the command again", ErrLossesUnconfirmed, timeOf(t.At))
+	return fmt.Errorf("%w: it ends at %s, and the old primary has not reported that it is offline; start its backup agent, and run the command again", ErrLossesUnconfirmed, timeOf(t.At))
 }
 
 // checkNotReopened returns an error if the old primary may have served again without becoming a

@@ -10,8 +10,7 @@
 // key, under its latch, so the write-back needs no pause of the clients and can be repeated. It
 // cannot see a deletion that was garbage collected. That of the replica is above the checkpoint,
 // and may be lost according to the plan. One made after the recovery began is kept until it ends
-// (ranges.Table.HoldForRecovery), except under release 0.3.0, on a node that joined later, or for
-// lack of space.
+// (ranges.Table.HoldForRecovery), except on a node that joined later, or for lack of space.
 //
 // A keyspace cannot be merged key by key, because its revisions form one sequence. One that is
 // behind refuses clients from the moment of its recovery until it has been reloaded as a whole.

@@ -67,16 +67,6 @@ func (r *Recorder) Users() []*activitypb.UserTraffic {
 	return MergeUsers(users)
 }
 
-// ByUser adds up the connections of each user, and returns the busiest first. Connections without
-// a user are grouped by their keyspace.
-func ByUser(connections []*activitypb.Client) []*activitypb.UserTraffic {
-	all := make([]*activitypb.UserTraffic, len(connections))
-	for i, c := range connections {
-		all[i] = trafficOf(c)
-	}
-	return MergeUsers(all)
-}
-
 func trafficOf(c *activitypb.Client) *activitypb.UserTraffic {
 	who := identity{c.User, c.Keyspace}.group()
 	return &activitypb.UserTraffic{

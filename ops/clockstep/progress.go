@@ -183,7 +183,7 @@ func Forget(
 	if err != nil {
 		return 0, err
 	}
-	if r == nil || r.GetSkewMillis() < 0 {
+	if r.GetSkewMillis() < 0 {
 		return 0, errSkewChanged
 	}
 	if p := unfinished(m, r.GetCorrectedMillis()); p != nil {

@@ -92,30 +92,15 @@ func eachPage(r *reader, spared []byte, visit func(*page) error) error {
 }
 
 // sendPages applies all pages, and returns when none is in flight.
-func (l *loader) sendPages(parent context.Context, r *reader) error {
-	start := func() (*errgroup.Group, context.Context) {
-		group, ctx := errgroup.WithContext(parent)
-		group.SetLimit(pagesInFlight)
-		return group, ctx
-	}
-	group, ctx := start()
-	leases := false
+func (l *loader) sendPages(ctx context.Context, r *reader) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(pagesInFlight)
 	var spared []byte
 	// A chosen revision could be below that of the key, which an interrupted load may have written.
 	if l.merges && !r.info.Removed && l.o.Revision == 0 {
 		spared = model.KeyRow(nil, []byte(compactorKey))
 	}
 	err := eachPage(r, spared, func(p *page) error {
-		if p.leases && !leases {
-			// A lease's TTL starts when it is written, and an older leader lets it expire during
-			// the load. All its keys must be there by then.
-			if err := group.Wait(); err != nil {
-				return err
-			}
-			group, ctx = start()
-			leases = true
-		}
-		ctx := ctx
 		group.Go(func() error { return l.sendPage(ctx, p) })
 		return ctx.Err()
 	})

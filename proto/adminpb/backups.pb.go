@@ -161,7 +161,7 @@ type BackupRecordsRequest_RemoveRestore struct {
 }
 
 type BackupRecordsRequest_RaiseVersion struct {
-	RaiseVersion bool `protobuf:"varint,5,opt,name=raise_version,json=raiseVersion,proto3,oneof"` // only raise the cluster version, as the first put does
+	RaiseVersion bool `protobuf:"varint,5,opt,name=raise_version,json=raiseVersion,proto3,oneof"` // ignored
 }
 
 type BackupRecordsRequest_PutMode struct {

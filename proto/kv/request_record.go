@@ -5,8 +5,7 @@ package kv
 //	18 ff(8) 00 hash
 //
 // Records follow the sessions, so they leave the system range together with them and then split
-// like any other keys. No session has the ID ff(8), and tools of earlier releases take a record for
-// the attachment of a key that does not exist. Only nodes may access records, and backups omit
+// like any other keys. No session has the ID ff(8). Only nodes may access records, and backups omit
 // them.
 const requestRecordPrefix = "\x18\xff\xff\xff\xff\xff\xff\xff\xff"
 

@@ -1602,14 +1602,14 @@ type NodeReport struct {
 	More            bool         `protobuf:"varint,13,opt,name=more,proto3" json:"more,omitempty"`
 	UsedBytes       uint64       `protobuf:"varint,14,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`                   // of the store, on disk
 	CpuLoad         float64      `protobuf:"fixed64,15,opt,name=cpu_load,json=cpuLoad,proto3" json:"cpu_load,omitempty"`                        // cores used by the process, decayed over about ten seconds
-	HeldInstant     uint64       `protobuf:"varint,18,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`             // oldest read timestamp of a long-running scan; 0: none
+	HeldInstant     uint64       `protobuf:"varint,18,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`             // unused
 	Beginnings      []*Beginning `protobuf:"bytes,19,rep,name=beginnings,proto3" json:"beginnings,omitempty"`                                   // as in a Hello, with the same check
-	NeedsVersion    uint64       `protobuf:"varint,20,opt,name=needs_version,json=needsVersion,proto3" json:"needs_version,omitempty"`          // cluster version that a request on the node needs; 0: none
+	NeedsVersion    uint64       `protobuf:"varint,20,opt,name=needs_version,json=needsVersion,proto3" json:"needs_version,omitempty"`          // a driver of release 0.7.0 raises the cluster version to this
 	AccessVersion   *uint64      `protobuf:"varint,21,opt,name=access_version,json=accessVersion,proto3,oneof" json:"access_version,omitempty"` // of the node's AccessList; absent: not known yet
 	UnfitToLead     bool         `protobuf:"varint,22,opt,name=unfit_to_lead,json=unfitToLead,proto3" json:"unfit_to_lead,omitempty"`           // an alarm requires that its leaders move to other nodes
-	WantsVersion    uint64       `protobuf:"varint,30,opt,name=wants_version,json=wantsVersion,proto3" json:"wants_version,omitempty"`          // like needs_version, but for work that must not end a rollback
-	QueuesSnapshots bool         `protobuf:"varint,31,opt,name=queues_snapshots,json=queuesSnapshots,proto3" json:"queues_snapshots,omitempty"` // senders wait for a free slot, instead of being refused
-	Holds           []*ScanHold  `protobuf:"bytes,32,rep,name=holds,proto3" json:"holds,omitempty"`                                             // held_instant is their minimum
+	WantsVersion    uint64       `protobuf:"varint,30,opt,name=wants_version,json=wantsVersion,proto3" json:"wants_version,omitempty"`          // unused
+	QueuesSnapshots bool         `protobuf:"varint,31,opt,name=queues_snapshots,json=queuesSnapshots,proto3" json:"queues_snapshots,omitempty"` // always set, for a driver of release 0.7.0
+	Holds           []*ScanHold  `protobuf:"bytes,32,rep,name=holds,proto3" json:"holds,omitempty"`
 	// The marks (package dormant) of the replicas that have been unloaded since the last report.
 	Marks [][]byte `protobuf:"bytes,33,rep,name=marks,proto3" json:"marks,omitempty"`
 	// Ranges whose replicas have been loaded, and have not found a leader.
@@ -2238,7 +2238,7 @@ type NodeReportReply struct {
 	// has not read the backup records yet.
 	BackupCheckpoint *uint64      `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
 	Offline          bool         `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"`                      // the cluster's mode; valid only together with backup_checkpoint
-	Holds            []*ScanHold  `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`                           // of all nodes; held_instant is their minimum
+	Holds            []*ScanHold  `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`                           // of all nodes
 	Quotas           *QuotaStates `protobuf:"bytes,15,opt,name=quotas,proto3" json:"quotas,omitempty"`                         // absent if the driver has not read the quotas yet
 	WantMarks        bool         `protobuf:"varint,16,opt,name=want_marks,json=wantMarks,proto3" json:"want_marks,omitempty"` // the full report must list the dormant replicas too
 	Wake             []uint64     `protobuf:"varint,17,rep,packed,name=wake,proto3" json:"wake,omitempty"`                     // ranges whose dormant replicas must hold an election

@@ -29,8 +29,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Repair is for nodes only. A release without self-repair lacks the service, so it cannot be
-// mistaken for agreeing.
+// Repair is for nodes only.
 type RepairClient interface {
 	// Replace asks whether a damaged node may be replaced. Only the placement driver decides.
 	Replace(ctx context.Context, in *ReplaceRequest, opts ...grpc.CallOption) (*ReplaceReply, error)
@@ -70,8 +69,7 @@ func (c *repairClient) Verify(ctx context.Context, in *VerifyRequest, opts ...gr
 // All implementations must embed UnimplementedRepairServer
 // for forward compatibility.
 //
-// Repair is for nodes only. A release without self-repair lacks the service, so it cannot be
-// mistaken for agreeing.
+// Repair is for nodes only.
 type RepairServer interface {
 	// Replace asks whether a damaged node may be replaced. Only the placement driver decides.
 	Replace(context.Context, *ReplaceRequest) (*ReplaceReply, error)

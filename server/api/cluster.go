@@ -16,7 +16,7 @@ import (
 // For callers that name no cluster, the old primary helps once it is demoted. It fails the calls
 // that depend on a version, which the callers would otherwise repeat at the new primary.
 
-// The cluster is in a header, because older nodes refuse unknown fields.
+// The cluster is in a header.
 const (
 	clusterHeader = "Flotilla-Cluster"
 	clusterKey    = "flotilla-cluster" // in gRPC metadata

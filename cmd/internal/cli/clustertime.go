@@ -30,7 +30,7 @@ func (a *App) ClusterClock(c *client.Client) *ClusterClock {
 	return &ClusterClock{c: c, timeout: a.Timeout}
 }
 
-// Report returns a node's report on the cluster time, or nil if its release has none.
+// Report returns a node's report on the cluster time.
 func (k *ClusterClock) Report(ctx context.Context) (_ *adminpb.ShowClockReply, err error) {
 	if k.queried.IsZero() {
 		if k.report, err = clockstep.Show(ctx, k.c, k.timeout); err != nil {

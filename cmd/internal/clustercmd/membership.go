@@ -140,8 +140,7 @@ func (w *membershipChange) selected(all []health.Progress) []health.Progress {
 }
 
 // allDone reports whether every node is done. It ignores reports from a newly started placement
-// driver, which does not yet know which ranges each node leads. Current releases indicate this in
-// the progress reply; older ones only in the cluster status.
+// driver, which does not yet know which ranges each node leads.
 func (w *membershipChange) allDone(
 	ctx context.Context, c *client.Client, all []health.Progress,
 ) (bool, error) {

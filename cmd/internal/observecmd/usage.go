@@ -62,7 +62,7 @@ func printUsage(a *cli.App, all []observe.Account) (err error) {
 		})
 	}
 	if len(all) == 0 || all[0].Keyspace != "" {
-		a.Logf(`no prefix that you can read is measured: an administrator adds one with "flotilla quota set PREFIX none", or with a size in place of none; after that, nodes cannot go back to a release without quotas`)
+		a.Logf(`no prefix that you can read is measured: an administrator adds one with "flotilla quota set PREFIX none", or with a size in place of none`)
 	}
 	for _, u := range all {
 		if u.ShortHistory && u.State != observe.StateFull {

@@ -15,8 +15,7 @@
 //
 // Nothing in the cluster waits for the result, and no node's result depends on another's, so a cold
 // start cannot deadlock. A passed check is final: otherwise the failure of one node would make all
-// the others unready. The check works with peers of any release from 0.3.0 on, because an upgrade
-// is when it matters most.
+// the others unready.
 package rollout
 
 import (
