@@ -90,7 +90,7 @@ func race[T any](
 			return reply, "", err
 		case <-hedge.C:
 		case r := <-results:
-			if ended++; r.err == nil || rank(r.err) > 0 {
+			if ended++; r.err == nil || isRefusal(r.err) {
 				return r.reply, addrs[r.at], r.err
 			}
 			if r.at == 0 {

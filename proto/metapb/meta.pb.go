@@ -2230,10 +2230,8 @@ type NodeReportReply struct {
 	// The node's membership state; absent if the driver has not read it yet.
 	Standing       *NodeStanding `protobuf:"varint,7,opt,name=standing,proto3,enum=flotilla.meta.NodeStanding,oneof" json:"standing,omitempty"`
 	ClusterVersion uint64        `protobuf:"varint,8,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"` // to be made durable; 0: the driver has not read it yet
-	// The oldest read timestamp of a long-running scan on any node, or 0. It holds back garbage
-	// collection.
-	HeldInstant uint64      `protobuf:"varint,10,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`
-	Access      *AccessList `protobuf:"bytes,11,opt,name=access,proto3" json:"access,omitempty"` // absent if the node's list is current
+	HeldInstant    uint64        `protobuf:"varint,10,opt,name=held_instant,json=heldInstant,proto3" json:"held_instant,omitempty"`         // unused
+	Access         *AccessList   `protobuf:"bytes,11,opt,name=access,proto3" json:"access,omitempty"`                                       // absent if the node's list is current
 	// The oldest backup checkpoint that holds back garbage collection, or 0. Absent if the driver
 	// has not read the backup records yet.
 	BackupCheckpoint *uint64      `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
