@@ -34,7 +34,7 @@ func newDenseCluster(t testing.TB, nodes uint64) *denseCluster {
 	d.SetActive(true, 0)
 	dc := &denseCluster{t: t, d: d}
 	for n := range nodes {
-		desc := &metapb.NodeDescriptor{NodeId: n + 1, StoreId: n + 1}
+		desc := &metapb.NodeDescriptor{NodeId: n + 1, StoreId: n + 1, NewestVersion: newest}
 		d.cluster.register(desc, 1)
 		dc.heartbeats = append(dc.heartbeats, &metapb.NodeReport{Node: desc})
 	}
@@ -184,7 +184,7 @@ func BenchmarkDormantRanges(b *testing.B) {
 		measure("learn-s", dc.markReports(*storedRanges))
 		b.ReportMetric(float64(heap()-before)/float64(*storedRanges), "B/range")
 
-		dc.heartbeats[2].Node = &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2}
+		dc.heartbeats[2].Node = &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2, NewestVersion: newest}
 		var restarted [][]byte
 		for turn := range slices.Chunk(dc.markReports(*storedRanges), denseNodes) {
 			restarted = append(restarted, turn[2])

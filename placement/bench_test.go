@@ -34,7 +34,7 @@ func benchDriver(b *testing.B, nodes, ranges uint64) (*Driver, []*metapb.NodeRep
 	d.SetActive(true, 0)
 	var reports []*metapb.NodeReport
 	for n := range nodes {
-		desc := &metapb.NodeDescriptor{NodeId: n + 1, StoreId: n + 1}
+		desc := &metapb.NodeDescriptor{NodeId: n + 1, StoreId: n + 1, NewestVersion: newest}
 		d.cluster.register(desc, 1)
 		reports = append(reports, &metapb.NodeReport{Node: desc, Full: true})
 	}
@@ -187,7 +187,7 @@ func millionDriver(b *testing.B) (*Driver, []*metapb.NodeReport) {
 	reports := make([]*metapb.NodeReport, manyNodes)
 	for n := range reports {
 		id := uint64(n + 1)
-		desc := &metapb.NodeDescriptor{NodeId: id, StoreId: id}
+		desc := &metapb.NodeDescriptor{NodeId: id, StoreId: id, NewestVersion: newest}
 		d.cluster.register(desc, 1)
 		reports[n] = &metapb.NodeReport{Node: desc, Full: true, Leaders: manyRanges / manyNodes,
 			DiskBytes: 1 << 40, DiskFreeBytes: 1 << 39}
@@ -256,7 +256,7 @@ func BenchmarkStep(b *testing.B) {
 			d.Step(now)
 		}
 	})
-	desc := &metapb.NodeDescriptor{NodeId: manyNodes + 1, StoreId: manyNodes + 1}
+	desc := &metapb.NodeDescriptor{NodeId: manyNodes + 1, StoreId: manyNodes + 1, NewestVersion: newest}
 	c.register(desc, 1)
 	d.Report(now, &metapb.NodeReport{Node: desc, Full: true, DiskBytes: 1 << 40,
 		DiskFreeBytes: 1 << 39})

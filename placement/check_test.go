@@ -21,7 +21,7 @@ func situation(factor int, nodes string, caughtUp bool, leader uint64,
 	for i, letter := range nodes {
 		id := ids.NodeID(i + 1)
 		n := c.node(id)
-		c.register(&metapb.NodeDescriptor{NodeId: uint64(id), StoreId: uint64(id)}, 1)
+		c.register(&metapb.NodeDescriptor{NodeId: uint64(id), StoreId: uint64(id), NewestVersion: newest}, 1)
 		n.reported, n.full = true, true
 		switch letter {
 		case 's':
@@ -366,7 +366,7 @@ func placed(t *testing.T, rule *metapb.Rule, nodes string, leader uint64,
 	for i, word := range strings.Fields(nodes) {
 		id := uint64(i + 1)
 		c.register(&metapb.NodeDescriptor{NodeId: id, StoreId: id,
-			Locality: []string{"zone=" + word[1:]}}, 2)
+			Locality: []string{"zone=" + word[1:]}, NewestVersion: newest}, 2)
 	}
 	if rule == nil {
 		rule = &metapb.Rule{Name: "all", Replicas: 3}
@@ -684,7 +684,7 @@ func TestRepairsPerStepAreBounded(t *testing.T) {
 	c := d.cluster
 	reports := make([]*metapb.NodeReport, nodes)
 	for i := range reports {
-		desc := &metapb.NodeDescriptor{NodeId: uint64(i + 1), StoreId: uint64(i + 1)}
+		desc := &metapb.NodeDescriptor{NodeId: uint64(i + 1), StoreId: uint64(i + 1), NewestVersion: newest}
 		c.register(desc, 1)
 		reports[i] = &metapb.NodeReport{Node: desc, Full: true}
 	}

@@ -225,7 +225,7 @@ func TestLookupsGoForwardAndBackward(t *testing.T) {
 	t.Parallel()
 	c := newCluster(Config{}.withDefaults(), 0)
 	d := &Driver{cluster: c}
-	c.register(&metapb.NodeDescriptor{NodeId: 1, StoreId: 1}, 1)
+	c.register(&metapb.NodeDescriptor{NodeId: 1, StoreId: 1, NewestVersion: newest}, 1)
 	for i := range uint64(5) {
 		if i == 3 {
 			continue // leave this range unreported

@@ -359,7 +359,7 @@ func TestANodeFailureCostsTheSameWithMoreDormantRanges(t *testing.T) {
 			all = append(all, work(c)-before)
 		}
 		before := work(c)
-		dc.heartbeats[2].Node = &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2}
+		dc.heartbeats[2].Node = &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2, NewestVersion: newest}
 		dc.learn(dc.markReports(ranges))
 		dc.runUntil(func() bool { return true })
 		verify(t, c)
@@ -374,7 +374,7 @@ func TestWakesArePacedAndRepeated(t *testing.T) {
 	t.Parallel()
 	const ranges = 5 * maxWakes
 	dc := dormantCluster(t, denseNodes, ranges)
-	dc.heartbeats[2].Node = &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2}
+	dc.heartbeats[2].Node = &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2, NewestVersion: newest}
 	dc.d.Report(dc.now, &metapb.NodeReport{Node: dc.heartbeats[2].Node, Full: true, WithMarks: true})
 	dc.d.Step(dc.now)
 	collect := func(limit *metapb.Dormancy) (all []uint64) {
@@ -491,7 +491,7 @@ func TestOneStaleMarkNeitherMakesARangeHealthyNorEndsADecommission(t *testing.T)
 // checkRestartWithoutMarks restarts a node on a disk that has lost its marks.
 func checkRestartWithoutMarks(t *testing.T) (err error) {
 	dc := dormantCluster(t, denseNodes, 6)
-	restarted := &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2}
+	restarted := &metapb.NodeDescriptor{NodeId: 3, StoreId: 3, Life: 2, NewestVersion: newest}
 	for part := range uint32(2) {
 		dc.d.Report(dc.now, &metapb.NodeReport{
 			Node: restarted, Full: true, WithMarks: true, Part: part, More: part == 0,

@@ -125,10 +125,10 @@ func TestUnstartedReplacementsCancelledWhenNodeReturns(t *testing.T) {
 	c := d.cluster
 	report := func(now time.Duration, n uint64, facts ...*metapb.RangeFact) {
 		d.Report(now, &metapb.NodeReport{Full: true, Facts: facts,
-			Node: &metapb.NodeDescriptor{NodeId: n, StoreId: n}})
+			Node: &metapb.NodeDescriptor{NodeId: n, StoreId: n, NewestVersion: newest}})
 	}
 	for n := uint64(1); n <= 4; n++ {
-		c.register(&metapb.NodeDescriptor{NodeId: n, StoreId: n}, 1)
+		c.register(&metapb.NodeDescriptor{NodeId: n, StoreId: n, NewestVersion: newest}, 1)
 	}
 	ranges := []*metapb.RangeFact{benchReport(3, 0, 1, 1), benchReport(3, 3, 1, 1)}
 	now := time.Duration(0)

@@ -23,7 +23,7 @@ func threeZones(t *testing.T, nodes, ranges uint64) (*Driver, []*metapb.NodeRepo
 	for n := range reports {
 		id := uint64(n + 1)
 		desc := &metapb.NodeDescriptor{NodeId: id, StoreId: id,
-			Locality: []string{fmt.Sprintf("zone=z%d", n%3)}}
+			Locality: []string{fmt.Sprintf("zone=z%d", n%3)}, NewestVersion: newest}
 		d.cluster.register(desc, 1)
 		reports[n] = &metapb.NodeReport{Node: desc, Full: true, DiskBytes: 1 << 40,
 			DiskFreeBytes: 1 << 39}

@@ -351,7 +351,7 @@ func TestInAClusterOfManyRangesMoreLeadersMoveAtATime(t *testing.T) {
 		d := activeDriver(t, newMemKV())
 		var reports []*metapb.NodeReport
 		for n := uint64(1); n <= 3; n++ {
-			desc := &metapb.NodeDescriptor{NodeId: n, StoreId: n}
+			desc := &metapb.NodeDescriptor{NodeId: n, StoreId: n, NewestVersion: newest}
 			d.cluster.register(desc, 1)
 			reports = append(reports, &metapb.NodeReport{Node: desc, Full: true})
 		}

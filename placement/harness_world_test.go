@@ -117,6 +117,7 @@ func (w *world) start(id ids.NodeID) *simNode {
 	n.simMarks = newSimMarks()
 	n.desc = &metapb.NodeDescriptor{
 		NodeId: uint64(id), StoreId: 1000 + uint64(id), Address: fmt.Sprintf("h%d:1", id), Life: 1,
+		NewestVersion: newest,
 	}
 	cfg := w.config
 	cfg.Self, cfg.ClusterID, cfg.KV, cfg.DeadAfter = id, 7, w.kv, time.Minute
@@ -133,6 +134,7 @@ func (w *world) join(locality ...string) *simNode {
 	w.node(w.driver).d.Join(&adminpb.JoinRequest{
 		Node: &metapb.NodeDescriptor{
 			StoreId: store, Address: fmt.Sprintf("s%d:1", store), Life: 1, Locality: locality,
+			NewestVersion: newest,
 		},
 	}, func(r *adminpb.JoinReply, err error) {
 		if err != nil {

@@ -29,6 +29,7 @@ func activeDriver(t *testing.T, kv *memKV) *Driver {
 func joining(store uint64) *adminpb.JoinRequest {
 	return &adminpb.JoinRequest{Node: &metapb.NodeDescriptor{
 		StoreId: store, Address: fmt.Sprintf("s%d:1", store), Life: 1,
+		NewestVersion: newest,
 	}}
 }
 
@@ -206,8 +207,8 @@ func TestJoinsAreRefusedWithAReason(t *testing.T) {
 	}{
 		{foreign, ErrWrongCluster},
 		{unknown, ErrUnknownNode},
-		{&adminpb.JoinRequest{Node: &metapb.NodeDescriptor{Address: "a:1"}}, ErrBadJoin},
-		{&adminpb.JoinRequest{Node: &metapb.NodeDescriptor{StoreId: 1}}, ErrBadJoin},
+		{&adminpb.JoinRequest{Node: &metapb.NodeDescriptor{Address: "a:1", NewestVersion: newest}}, ErrBadJoin},
+		{&adminpb.JoinRequest{Node: &metapb.NodeDescriptor{StoreId: 1, NewestVersion: newest}}, ErrBadJoin},
 		{&adminpb.JoinRequest{}, ErrBadJoin},
 	} {
 		if _, err := join(t, d, c.r); !errors.Is(err, c.want) {
@@ -297,7 +298,7 @@ func TestFirstNodeRegistersByReport(t *testing.T) {
 	t.Parallel()
 	kv := newMemKV()
 	d := activeDriver(t, kv)
-	founder := &metapb.NodeDescriptor{NodeId: 1, StoreId: 50, Address: "a:1", Life: 1}
+	founder := &metapb.NodeDescriptor{NodeId: 1, StoreId: 50, Address: "a:1", Life: 1, NewestVersion: newest}
 	reply := d.Report(0, &metapb.NodeReport{Node: founder, Full: true})
 	if len(reply.GetNodes()) != 1 || reply.GetRegistryVersion() == 0 {
 		t.Fatalf("%v", reply)
@@ -305,7 +306,7 @@ func TestFirstNodeRegistersByReport(t *testing.T) {
 	if other, err := join(t, d, joining(51)); err != nil || other.GetNodeId() != 2 {
 		t.Fatalf("%v %v", other, err)
 	}
-	moved := &metapb.NodeDescriptor{NodeId: 1, StoreId: 50, Address: "b:1", Life: 2}
+	moved := &metapb.NodeDescriptor{NodeId: 1, StoreId: 50, Address: "b:1", Life: 2, NewestVersion: newest}
 	if back, err := join(t, d, &adminpb.JoinRequest{Node: moved, ClusterId: 7}); err != nil ||
 		back.GetNodeId() != 1 {
 		t.Fatalf("%v %v", back, err)
@@ -325,7 +326,9 @@ func TestANewAddressAfterARestartReachesAllNodes(t *testing.T) {
 	node := func(r *adminpb.JoinReply, store uint64, address string,
 		life uint64) *metapb.NodeReport {
 		return &metapb.NodeReport{Node: &metapb.NodeDescriptor{
-			NodeId: r.GetNodeId(), StoreId: store, Address: address, Life: life}, Full: true}
+			NodeId: r.GetNodeId(), StoreId: store, Address: address, Life: life,
+			NewestVersion: newest,
+		}, Full: true}
 	}
 	for range 5 {
 		d.Report(0, node(a, 100, "s100:1", 1))
@@ -365,7 +368,7 @@ func TestALargeRegistryIsReadInPages(t *testing.T) {
 	t.Parallel()
 	kv := newMemKV()
 	for i := range uint64(2*registryPage + 7) {
-		desc := &metapb.NodeDescriptor{NodeId: i + 1, StoreId: i + 1, Address: "a:1"}
+		desc := &metapb.NodeDescriptor{NodeId: i + 1, StoreId: i + 1, Address: "a:1", NewestVersion: newest}
 		value, _ := meta.EncodeNode(desc)
 		kv.clock++
 		kv.rows[string(meta.NodeKey(ids.NodeID(i+1)))] = meta.KeyValue{
@@ -387,6 +390,7 @@ func TestClonedStoreIsRejected(t *testing.T) {
 	process := func(address string, life, mark uint64) *metapb.NodeDescriptor {
 		return &metapb.NodeDescriptor{
 			NodeId: reply.GetNodeId(), StoreId: 100, Address: address, Life: life, Nonce: mark,
+			NewestVersion: newest,
 		}
 	}
 	address := func() string { return d.cluster.nodes[ids.NodeID(reply.GetNodeId())].desc.GetAddress() }

@@ -81,7 +81,7 @@ func previewable(t testing.TB, ranges uint64) (d *Driver, work *[]func()) {
 	const nodes = 5
 	for n := range uint64(nodes) {
 		desc := &metapb.NodeDescriptor{NodeId: n + 1, StoreId: n + 1,
-			Locality: []string{"zone=" + string(rune('a'+n))}}
+			Locality: []string{"zone=" + string(rune('a'+n))}, NewestVersion: newest}
 		d.cluster.register(desc, 1)
 		r := &metapb.NodeReport{Node: desc, Full: true}
 		for i := n; i < ranges; i += nodes {
@@ -211,7 +211,7 @@ func TestDryRunDiversityMatchesReference(t *testing.T) {
 			at := []string{fmt.Sprintf("region=r%d", rng.IntN(3)), fmt.Sprintf("zone=z%d", rng.IntN(3)),
 				fmt.Sprintf("host=h%d", rng.IntN(40))}
 			c.register(&metapb.NodeDescriptor{NodeId: uint64(i + 1), StoreId: uint64(i + 1),
-				Locality: at[:rng.IntN(4)]}, 1)
+				Locality: at[:rng.IntN(4)], NewestVersion: newest}, 1)
 		}
 		p := &metapb.Rule{Name: "all", Replicas: uint32(1 + 2*rng.IntN(3)),
 			Spread: []string{"", "region", "zone", "host"}[rng.IntN(4)]}

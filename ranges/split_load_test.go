@@ -296,17 +296,17 @@ func TestSplitsByLoadCanBeSwitchedOff(t *testing.T) {
 	}
 }
 
-func TestTheSystemRangeIsNeverSplitByLoad(t *testing.T) {
+func TestLoadSplitsOnlyTheSessionsOffTheSystemRange(t *testing.T) {
 	t.Parallel()
 	w, n := hotNode(t, nil)
-	for range 12 {
+	for range 24 {
 		w.second(300, func(i int) {
 			n.start(&kv.Request{
 				Verb: kv.VerbGet, Key: []byte{kv.SystemPrefix, byte(i), byte(i)},
 			})
 		})
 	}
-	if len(n.table.byKey()) != 2 || n.lastReport(1).GetHotBecause() != reasonSystemRange {
+	if len(n.table.byKey()) != 3 || n.lastReport(1).GetHotBecause() != reasonSystemRange {
 		t.Errorf("%d ranges, %v", len(n.table.byKey()), n.lastReport(1))
 	}
 }

@@ -87,7 +87,7 @@ func TestBlindBatchOutrunsExpiries(t *testing.T) {
 		c.Clock.SetBound(hlc.MaxTimestamp)
 	})
 	const keys = 200
-	n := w.allowExpiry()
+	n := w.leader(2)
 	n.putExpiring("k", keys, func(i int) time.Duration { return time.Duration(i+1) * time.Millisecond })
 	req := &kv.Request{Verb: kv.VerbAtomic, Identity: n.identity()}
 	for i := range keys {

@@ -99,11 +99,11 @@ func follower(newest version.Cluster) func(*testNode) {
 func TestARaisedVersionPrecedesLaterMessages(t *testing.T) {
 	t.Parallel()
 	book := newBook()
-	a := startNode(t, book, 1, follower(3))
-	b := startNode(t, book, 2, follower(3))
+	a := startNode(t, book, 1, follower(version.Oldest+2))
+	b := startNode(t, book, 2, follower(version.Oldest+2))
 	a.send(2, 1)
 	<-b.got
-	for v := uint64(2); v <= 3; v++ {
+	for v := uint64(version.Oldest) + 1; v <= uint64(version.Oldest)+2; v++ {
 		a.version.Store(v)
 		a.send(2, ids.RangeID(v))
 		if f := <-b.got; f.Messages[0].Range != ids.RangeID(v) || b.version.Load() != v {
@@ -118,8 +118,8 @@ func TestARaisedVersionPrecedesLaterMessages(t *testing.T) {
 func TestAnOldBinaryIsRejectedInBothDirections(t *testing.T) {
 	t.Parallel()
 	book := newBook()
-	current := startNode(t, book, 1, func(n *testNode) { follower(2)(n); n.version.Store(2) })
-	old := startNode(t, book, 2, follower(1))
+	current := startNode(t, book, 1, follower(version.Oldest))
+	old := startNode(t, book, 2, func(n *testNode) { follower(version.Oldest - 1)(n); n.version.Store(1) })
 	current.send(2, 1)
 	old.send(1, 1)
 	for _, n := range []*testNode{current, old} {

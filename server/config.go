@@ -306,7 +306,7 @@ func (c Config) Validate() error {
 		"--row-cache-size is %d bytes; it must be 0 or at least %d", c.RowCacheBytes, minCache)
 	fault(c.ReplicationFactor > 0 && c.ReplicationFactor%2 == 1,
 		"--replication is %d; it must be odd", c.ReplicationFactor)
-	fault(c.FoundAfter > 0, "--found-after is %v; it must be positive", c.FoundAfter)
+	fault(c.FoundAfter > 0, "--bootstrap-after is %v; it must be positive", c.FoundAfter)
 	fault(c.DeadAfter >= minDeadAfter, "--dead-after is %v; the minimum is %v, because a node that is unresponsive for less time may only be restarting or paused", c.DeadAfter, minDeadAfter)
 	fault(c.MergeBelow >= 0 && c.MergeBelow <= c.RangeSize/2,
 		"--merge-below is %d bytes; it must be between 0 (never) and half of --range-size, %d",
@@ -332,7 +332,7 @@ func (c Config) Validate() error {
 	fault(c.APIRequestTTL >= time.Second && c.APIRequestTTL <= kv.MaxTTL,
 		"--api-request-ttl is %v; it must be between 1s and 100 years", c.APIRequestTTL)
 	fault(c.UserRate >= 0, "--user-rate is %d; it must not be negative", c.UserRate)
-	fault(c.Shards >= 0, "--raft-workers (--shards) is %d; it must not be negative", c.Shards)
+	fault(c.Shards >= 0, "--raft-workers is %d; it must not be negative", c.Shards)
 	fault(c.ReadWorkers > 0, "--read-workers is %d; the minimum is 1", c.ReadWorkers)
 	return errors.Join(append(faults, c.validateEtcdTLS(),
 		keyspace.CheckMaxTxnOps("--etcd-max-txn-ops", c.EtcdMaxTxnOps),

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -76,6 +77,7 @@ func (n *node) describe() *metapb.NodeDescriptor {
 	return &metapb.NodeDescriptor{
 		NodeId: uint64(n.id), StoreId: 1000 + uint64(n.id), Life: n.incarnation,
 		Address: fmt.Sprintf("%v:7000", n.id), Locality: n.labels,
+		NewestVersion: uint64(version.Newest),
 	}
 }
 

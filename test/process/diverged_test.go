@@ -113,8 +113,6 @@ func TestADivergedRangeHaltsUntilAReplicaIsChosen(t *testing.T) {
 	// n3 learns of the divergence when it returns.
 	n3.Start()
 	c.awaitOutput("ranges diverged r2", "n3    halted")
-	// the command name and output of earlier releases
-	c.awaitOutput("ranges contested r2", "n3    stands still")
 	wantWords(t, c.wantCode(0, "ranges", "diverged", "r2"), "r2 has been halted since",
 		"the replica on n1 knows that entry 20 of term 7", "ranges recover r2 --keep")
 	folder, n2 := t.TempDir(), others[1]

@@ -194,9 +194,9 @@ func TestKeyspacesAreManaged(t *testing.T) {
 		{"etcd create orders", "", 0}, {"etcd create orders", "", 0}, {"etcd create Orders", "", 2},
 		{"etcd ls", "default", 0}, {"etcd ls", "orders", 0}, {"etcd compact default 3", "", 0},
 		{"etcd compact default 3", "", 1}, {"etcd compact nothing", "", 3}, {"etcd rm default", "", 0},
-		{"etcd create orders --quota 2GiB --keep 1h --copies 1", "", 0},
-		{"etcd create orders --keep 2h", "", 0}, {"etcd ls", "2.0 GiB  2h0m0s", 0},
-		{"etcd create orders --keep 1s", "", 2}, {"etcd create orders --copies 2", "", 1},
+		{"etcd create orders --quota 2GiB --retention 1h --replicas 1", "", 0},
+		{"etcd create orders --retention 2h", "", 0}, {"etcd ls", "2.0 GiB  2h0m0s", 0},
+		{"etcd create orders --retention 1s", "", 2}, {"etcd create orders --replicas 2", "", 1},
 		{"placement rules get", "etcd orders  1", 0},
 		{"etcd create orders --require region=eu", "", 0},
 		{"etcd create orders --require region=us", "", 1},
@@ -222,8 +222,7 @@ func TestAKeyspaceIsConstrainedToItsZones(t *testing.T) {
 		p.Flags = append(p.Flags, "--locality", "zone="+"abc"[i:i+1])
 	}
 	c.StartAll()
-	// This is the cluster's first use of keyspaces, so the command must wait for the cluster version.
-	c.wantCode(0, "etcd", "create", "orders", "--copies", "1", "--zones", "b,c")
+	c.wantCode(0, "etcd", "create", "orders", "--replicas", "1", "--zones", "b,c")
 	rules := c.wantCode(0, "placement", "rules", "get", "-o", "json")
 	if !strings.Contains(rules, `"zone=a"`) || strings.Count(rules, "zone=") != 1 {
 		t.Errorf("unexpected rules: %s", rules)

@@ -115,10 +115,10 @@ func (in incident) shows(command, route string, words ...string) {
 func (in incident) finds(kind finding.Kind, words ...string) {
 	in.T.Helper()
 	in.poll("a finding of kind "+string(kind), func() error {
-		var top observe.Top
-		text := in.api("/api/activity/top")
-		_ = json.Unmarshal([]byte(text), &top)
-		for _, f := range top.Findings {
+		var top, status struct{ Findings []finding.Finding } // the page merges their findings
+		_ = json.Unmarshal([]byte(in.api("/api/top")), &top)
+		_ = json.Unmarshal([]byte(in.api("/api/status")), &status)
+		for _, f := range slices.Concat(top.Findings, status.Findings) {
 			missing := func(w string) bool { return !strings.Contains(f.Text, w) }
 			if f.Kind == kind && !slices.ContainsFunc(words, missing) {
 				return nil
@@ -126,7 +126,7 @@ func (in incident) finds(kind finding.Kind, words ...string) {
 		}
 		return fmt.Errorf("want %q in %+v", words, top.Findings)
 	})
-	in.shows("top --once", "/api/activity/top", words...)
+	in.awaitOutput("top --once", words...)
 	in.agree(kind, "")
 }
 
@@ -135,7 +135,7 @@ func (in incident) findings() map[string][]finding.Finding {
 	all := map[string][]finding.Finding{}
 	for source, text := range map[string]string{
 		"status": in.Flotilla("status", "-o", "json").Stdout, "top": in.Flotilla("top", "-o", "json").Stdout,
-		"the Overview page": in.api("/api/status"), "the Activity page": in.api("/api/activity/top"),
+		"the Overview page": in.api("/api/status"),
 	} {
 		var report struct{ Findings []finding.Finding }
 		_ = json.Unmarshal([]byte(text), &report) // an error lists nothing

@@ -60,20 +60,6 @@ credentials, and their precedence.
 | %d | Permission denied. |
 | %d | The cluster responds but is not healthy ('flotilla health' only). |
 
-## Names from earlier releases
-
-These names still work, but do not appear in the help.
-
-| Earlier name | Current name |
-|---|---|
-| 'ranges contested' | 'ranges diverged' |
-| 'ranges settle' | 'ranges recover' |
-| 'ranges split --until ever' | '--until forever' |
-| 'etcd create --copies', '--keep' | '--replicas', '--retention' |
-| 'access token --valid', '--drop' | '--ttl', '--revoke' |
-| 'nodes invite --valid' | '--ttl' |
-| 'placement pause --why' | '--reason' |
-
 ## Commands
 `
 

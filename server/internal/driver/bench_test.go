@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -61,7 +62,8 @@ func benchKey(i int) []byte { return binary.BigEndian.AppendUint32([]byte{kv.Use
 func benchReport(node int) *metapb.NodeReport {
 	r := &metapb.NodeReport{Full: true, Node: &metapb.NodeDescriptor{
 		NodeId: uint64(node + 1), StoreId: uint64(node + 1), Life: 1,
-		Address: fmt.Sprintf("node%d:7001", node),
+		Address:       fmt.Sprintf("node%d:7001", node),
+		NewestVersion: uint64(version.Newest),
 	}}
 	for i := node; i < benchRanges; i += benchNodes {
 		d := &metapb.RangeDescriptor{

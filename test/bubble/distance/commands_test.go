@@ -85,7 +85,7 @@ var _ = register("commands",
 		name: "flotilla mode read-only and back, N ranges", n: 6, regions: 26, client: 26, growth: 3,
 		prepare: func(c *cluster, n int) func() {
 			c.wide(n)
-			return warmed(func() { // the first change raises the cluster version
+			return warmed(func() { // the first change creates the record
 				c.flotilla("", "mode", "read-only")
 				c.flotilla("", "mode", "read-write")
 			})

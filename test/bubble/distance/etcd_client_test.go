@@ -60,7 +60,7 @@ func (c *cluster) etcd(role etcdRole) *etcdClient {
 	c.nearby(func() {
 		e.put("first")
 		e.startTerm()
-		e.ok(e.RoleAdd(e.ctx, &pb.AuthRoleAddRequest{Name: "app"})) // raises the cluster version
+		e.ok(e.RoleAdd(e.ctx, &pb.AuthRoleAddRequest{Name: "app"}))
 		if role == withAuth {
 			e.enableAuth()
 		}
