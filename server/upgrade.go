@@ -43,7 +43,8 @@ func checkUpgrade(ctx context.Context, cfg Config) error {
 	}
 	defer func() { _ = s.auth.Close() }() // nothing was audited
 	resolveMembers(ctx, known, self.Node)
-	if err := s.checkReleases(ctx, self.ClusterID, uint64(self.Node), known.GetNodes()); err != nil {
+	err = s.checkReleases(ctx, self.ClusterID, uint64(self.Node), known.GetNodes())
+	if err != nil {
 		return fmt.Errorf("data directory %q is unchanged, because %w", cfg.Data, err)
 	}
 	return nil

@@ -274,7 +274,9 @@ func (s *Store) deleteOldEntries() error {
 
 // legacyLogSpan returns the span in which the first release stored a range's log entries.
 func legacyLogSpan(r ids.RangeID) keys.Span {
-	return keys.Span{Lo: keys.Range(r, keys.RangeLegacyLog), Hi: keys.Range(r, keys.RangeLegacyLog+1)}
+	return keys.Span{
+		Lo: keys.Range(r, keys.RangeLegacyLog), Hi: keys.Range(r, keys.RangeLegacyLog+1),
+	}
 }
 
 // decodeLegacyLogKey returns the index in the key of such an entry.

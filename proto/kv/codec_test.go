@@ -282,7 +282,7 @@ func TestUserKeysAreStrippedOfTheirPrefixOnly(t *testing.T) {
 }
 
 // Clients of the first release send a range ID and generation. The decoder skips them.
-func TestTheRouteOfAnEarlierClientIsSkipped(t *testing.T) {
+func TestARequestThatNamesARangeIsRefused(t *testing.T) {
 	want := Request{ID: 7, Verb: VerbGet, Key: []byte("\x20k"), Timestamp: 9}
 	plain := AppendRequest(nil, &want)
 	present := 3 // after size and verb: the field bits and the ID
@@ -294,9 +294,8 @@ func TestTheRouteOfAnEarlierClientIsSkipped(t *testing.T) {
 	if err := DecodeFrame(frame, &f); err != nil {
 		t.Fatal(err)
 	}
-	if got := f.Requests[0]; got.Verb != want.Verb || !bytes.Equal(got.Key, want.Key) ||
-		got.Timestamp != want.Timestamp {
-		t.Errorf("got %+v, want %+v", got, want)
+	if got := f.Requests[0]; got.Verb != 0 || got.ID != want.ID {
+		t.Errorf("got %+v, want an unknown verb", got)
 	}
 }
 

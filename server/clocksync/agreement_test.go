@@ -13,7 +13,7 @@ const tenMinutes = 10 * time.Minute
 // Offsets are relative to the local clock.
 func TestChooseInitial(t *testing.T) {
 	t.Parallel()
-	starts := func(d time.Duration) Vote { return Vote{Offset: d} }
+	starts := func(d time.Duration) Vote { return Vote{Offset: d, Floor: -time.Hour} }
 	runs := func(d time.Duration) Vote { return Vote{Offset: d, Synchronized: true} }
 	near := 300 * time.Millisecond
 	for name, c := range map[string]struct {
@@ -57,7 +57,7 @@ func TestChooseInitial(t *testing.T) {
 			own: tenMinutes, answers: []Vote{starts(tenMinutes + near)}, nodes: 3,
 			offset: tenMinutes, agreed: true, done: true},
 	} {
-		offset, agreed, done := chooseInitial(Vote{Offset: c.own}, c.answers, c.nodes, c.timedOut)
+		offset, agreed, done := chooseInitial(starts(c.own), c.answers, c.nodes, c.timedOut)
 		close := (offset - c.offset).Abs() <= near
 		if done != c.done || done && (agreed != c.agreed || agreed && !close) {
 			t.Errorf("%s: offset %v, agreed %v, done %v", name, offset, agreed, done)

@@ -17,7 +17,9 @@ func TestWatchChecksKeysAndLimits(t *testing.T) {
 	s := NewSession(nil, &Limits{}, func() {})
 	refuse := func(id uint64, start, end []byte, code kv.Code) {
 		t.Helper()
-		s.Handle(&kv.Request{Verb: kv.VerbWatch, ID: id, Key: start, End: end, Flags: kv.WatchFlags | kv.FlagNewWatch})
+		s.Handle(&kv.Request{
+			Verb: kv.VerbWatch, ID: id, Key: start, End: end, Flags: kv.WatchFlags | kv.FlagNewWatch,
+		})
 		list := s.Fill()
 		if len(list) != 1 || list[0].ID != id || list[0].Code != code || list[0].Message == "" {
 			t.Errorf("[%x, %x): %+v", start, end, list)
@@ -46,9 +48,11 @@ func TestAWatchOfAnOldClientIsRefused(t *testing.T) {
 	s := NewSession(nil, &Limits{}, func() {})
 	for id, flags := range []uint8{0, kv.FlagInstant} {
 		s.Handle(&kv.Request{
-			Verb: kv.VerbWatch, ID: uint64(id + 1), Flags: flags, Key: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix},
+			Verb: kv.VerbWatch, ID: uint64(id + 1), Flags: flags,
+			Key: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix},
 		})
-		if list := s.Fill(); len(list) != 1 || list[0].Code != kv.CodeInvalid || !strings.Contains(list[0].Message, "upgrade") {
+		if list := s.Fill(); len(list) != 1 || list[0].Code != kv.CodeInvalid ||
+			!strings.Contains(list[0].Message, "upgrade") {
 			t.Errorf("flags %b: %+v", flags, list)
 		}
 	}

@@ -7,7 +7,8 @@ import (
 
 const foundations = "internal proto"
 
-// portLimits are the packages with which a node guards all its ports, including those of package etcd.
+// portLimits are the packages with which a node guards all its ports, including those of package
+// etcd.
 const portLimits = "server/admission server/fairshare server/membudget server/muxport server/userlimit"
 
 // layers orders the top-level directories from the bottom up. A package may import its own

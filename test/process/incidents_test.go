@@ -126,7 +126,9 @@ func (in incident) finds(kind finding.Kind, words ...string) {
 		}
 		return fmt.Errorf("want %q in %+v", words, top.Findings)
 	})
-	in.awaitOutput("top --once", words...)
+	for _, word := range words {
+		in.awaitOutput("top --once", word)
+	}
 	in.agree(kind, "")
 }
 

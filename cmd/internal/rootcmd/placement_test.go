@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -360,7 +361,7 @@ func TestATransferWaitsForANodeThatHasJustStarted(t *testing.T) {
 	calls := 0
 	f.operate = func(*adminpb.OperateRequest) (*adminpb.OperateReply, error) {
 		if calls++; calls < 4 {
-			return nil, status.Error(codes.FailedPrecondition, "it has just started and can receive leaders in 1s")
+			return nil, refusal.Brief.Errorf("it has just started and can receive leaders in 1s")
 		}
 		return &adminpb.OperateReply{}, nil
 	}

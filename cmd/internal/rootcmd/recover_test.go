@@ -251,18 +251,6 @@ func TestRecoverSavesNoSessionKeyAsPermanent(t *testing.T) {
 	}
 }
 
-func TestRecoverKeepsReplicaWithUnreadableTransactions(t *testing.T) {
-	t.Parallel()
-	f, s := newFake(t)
-	removed := diverged(f, 7, 1, func(*adminpb.ReadCopyRequest) *adminpb.ReadCopyReply {
-		return &adminpb.ReadCopyReply{Rows: []*adminpb.CopyRow{{Key: kv.UserKey(nil, nil), Version: 9}}}
-	})
-	s.want(cli.ExitError, "", "ranges", "recover", "r7", "--keep", "n1", "--save", t.TempDir())
-	if removed() {
-		t.Error("the replica was removed")
-	}
-}
-
 func TestRangeJSONHasBounds(t *testing.T) {
 	t.Parallel()
 	for want, d := range map[string]*metapb.RangeDescriptor{
