@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
 )
 
 // testServer is a console without a cluster, with the route /api/echo.
@@ -24,7 +26,7 @@ func newTestServer(t *testing.T) *testServer {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := New(Config{})
+	s := New(Config{Client: &client.Client{}})
 	s.Handle("POST /api/echo", func(r *http.Request) (v any, err error) {
 		err = ReadJSON(r, &v)
 		return v, err

@@ -10,6 +10,8 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+
+	"github.com/flotilla-kv/flotilla/client"
 )
 
 func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
@@ -29,7 +31,7 @@ func TestRangesAreFilteredSortedAndPaged(t *testing.T) {
 	for i := range 10000 { // r1002 to r11001
 		add(kv.UserKey(nil, fmt.Appendf(nil, "k%05d", i)), kv.UserKey(nil, fmt.Appendf(nil, "k%05d", i+1)))
 	}
-	s := New(Config{})
+	s := New(Config{Client: &client.Client{}})
 	s.ranges.fetch = func(_ context.Context, query *adminpb.RangeSearch) (*foundRanges, error) {
 		search := rangesearch.New(query)
 		search.Merge(list)
@@ -73,7 +75,7 @@ func TestDormantRangesHaveNoLeader(t *testing.T) {
 		}
 		list.Ranges = append(list.Ranges, r)
 	}
-	s := New(Config{})
+	s := New(Config{Client: &client.Client{}})
 	s.ranges.fetch = func(_ context.Context, query *adminpb.RangeSearch) (*foundRanges, error) {
 		search := rangesearch.New(query)
 		search.Merge(list)

@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/fullness"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/nodelease"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -294,7 +295,7 @@ func TestDatagramsWithoutAHandshakeDoNotLockOutTheNode(t *testing.T) {
 	if err := reply(8); err == nil || len(s.handshakes) > 0 {
 		t.Errorf("a process without a handshake was accepted: %v", err)
 	}
-	h := &metapb.Hello{NodeId: 9, Life: 3, Mark: 1, ProtocolMin: ProtocolMin, ProtocolMax: ProtocolMax}
+	h := &metapb.Hello{NodeId: 9, Life: 3, Mark: 1, ProtocolMax: uint32(version.Newest)}
 	if err := n.tr.handleHello(h); err != nil {
 		t.Fatal(err)
 	}

@@ -165,11 +165,6 @@ func (c *fakeCluster) Read(ctx context.Context) (all record.Records, _ error) {
 
 func (c *fakeCluster) DataBytes(context.Context) (int64, error) { return 1 << 40, nil }
 
-func (c *fakeCluster) EndsRollback(context.Context) (ends bool, _ error) {
-	c.with(func() { ends = c.recordAt == 0 })
-	return ends, nil
-}
-
 func (c *fakeCluster) LastRecovery(context.Context) (r record.Recovery, _ error) {
 	c.with(func() { r = c.recovery })
 	return r, nil

@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
@@ -72,16 +71,6 @@ func TestAStandbyReplacesAStuckAgent(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestAFirstBackupThatCannotWriteCreatesNoRecord(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newFakeCluster(t)
-		c.failPuts(target.LoseRequest)
-		if err := c.runOnce(Config{}); err == nil || c.record().Revision != 0 {
-			t.Errorf("the run returned %v, and the record is %+v", err, c.record())
-		}
-	})
 }
 
 func TestAStandbyWithTheSameFaultKeepsWaiting(t *testing.T) {

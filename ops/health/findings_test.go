@@ -71,7 +71,9 @@ func TestAShortageOfCPUTimeBlamesNothingElse(t *testing.T) {
 			r.Nodes[1].Live, r.Nodes[1].CutOff = false, true
 			warn(r, short, string(kind), "is short: "+kind.Remedy())
 			warn(r, short, "slow_disk", "has a slow disk")
-			warn(r, 3, "long_round_trip", fmt.Sprintf("has a round trip to n%d of 1s: restart all nodes", short))
+			warn(r, 3, "long_round_trip", "has a round trip of 1s: restart all nodes")
+			alarms := r.Nodes[2].Alarms
+			alarms[len(alarms)-1].Others = []uint64{uint64(short)}
 			s := newReport(r, availability{})
 			wantFindings(t, s, finding.Unresponsive, finding.UnderReplicated, kind)
 			if s.Advice() != kind.Remedy() || strings.Contains(s.UnhealthyReason(nil), "cut") {

@@ -144,8 +144,8 @@ func TestASecondFaultIsNotHidden(t *testing.T) {
 		}, "cpu_starved[3] slow_link[1 2]"},
 		"an alarm for a link to another node": {func(r *records) {
 			starve(r, 3)
-			r.states[0].Alarms = []*activitypb.NodeAlarm{{Name: "long_round_trip", Text: "of 1s to n2 is long"}}
-			r.states[1].Alarms = []*activitypb.NodeAlarm{{Name: "long_round_trip", Text: "of 1s to n3 is long"}}
+			r.states[0].Alarms = []*activitypb.NodeAlarm{{Name: "long_round_trip", Others: []uint64{2}}}
+			r.states[1].Alarms = []*activitypb.NodeAlarm{{Name: "long_round_trip", Others: []uint64{3}}}
 		}, "cpu_starved[3] slow_link[1]"},
 		"a cut between other nodes": {func(r *records) {
 			cut(r, 3, 1, 2)

@@ -34,15 +34,13 @@ func TestRangeOneLearnsOfEveryNode(t *testing.T) {
 
 func TestAnUnregisteredNodeFailsTheRecovery(t *testing.T) {
 	t.Parallel()
-	problems := []string{"n2 silent for 1m", "n4 is sending reports but is not registered"}
-	reworded := &adminpb.StatusReply{}
-	finding.Add(reworded, finding.Entry{Kind: finding.Unregistered, Node: 4, Text: "any words"})
-	for _, reply := range []*adminpb.StatusReply{{Problems: problems}, reworded} {
-		if err := unregisteredError(reply); err == nil || !strings.Contains(err.Error(), "stop n4") {
-			t.Errorf("%v: got %v", reply, err)
-		}
-	}
-	if err := unregisteredError(&adminpb.StatusReply{Problems: problems[:1]}); err != nil {
+	reply := &adminpb.StatusReply{}
+	finding.Add(reply, finding.Entry{Kind: finding.Down, Node: 2, Text: "n2 silent for 1m"})
+	if err := unregisteredError(reply); err != nil {
 		t.Error(err)
+	}
+	finding.Add(reply, finding.Entry{Kind: finding.Unregistered, Node: 4, Text: "any words"})
+	if err := unregisteredError(reply); err == nil || !strings.Contains(err.Error(), "stop n4") {
+		t.Errorf("got %v", err)
 	}
 }

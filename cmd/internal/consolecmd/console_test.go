@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/console"
 )
@@ -31,7 +32,8 @@ func TestEnterPrintsAnotherURL(t *testing.T) {
 	output, stdout := io.Pipe()
 	a := &cli.App{Stdin: strings.NewReader("\n"), Stdout: stdout, Stderr: io.Discard}
 	done := make(chan error)
-	go func() { done <- f.Serve(t.Context(), a, console.New(console.Config{}), ln, "/") }()
+	s := console.New(console.Config{Client: &client.Client{}})
+	go func() { done <- f.Serve(t.Context(), a, s, ln, "/") }()
 	t.Cleanup(func() {
 		if err := <-done; err != nil {
 			t.Error(err)

@@ -142,7 +142,7 @@ func TestSplitUntil(t *testing.T) {
 	f, s := newFake(t)
 	for line, want := range map[string]*uint64{
 		"--at m --until forever": nil,
-		"--at m":                 nil, "--at m --until forever": nil, "--at m --until 0": new(uint64(0)),
+		"--at m":                 nil, "--at m --until 0": new(uint64(0)),
 		"--at m --until 48h": new(uint64(48 * 3600 * 1000)), "r2 --until 1500ms": new(uint64(1500)),
 	} {
 		var got *adminpb.SplitRangeRequest
