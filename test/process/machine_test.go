@@ -45,7 +45,8 @@ func debianPackage(t *testing.T) string {
 	programs := filepath.Dir(testcluster.Binary(t, "flotilla"))
 	dir, err := testcluster.Build("deb", func(dir string) error {
 		cmd := exec.Command("../../scripts/dist", dir)
-		cmd.Env = append(cmd.Environ(), "FORMATS=deb", "ARCHS="+runtime.GOARCH, "PROGRAMS="+programs)
+		cmd.Env = append(cmd.Environ(), "FORMATS=deb", "ARCHS="+runtime.GOARCH, "PROGRAMS="+programs,
+			"DEB_COMPRESSION=none")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("scripts/dist: %w\n%s", err, out)
 		}

@@ -72,7 +72,10 @@ func build(dir string) error {
 	if err != nil {
 		return fmt.Errorf("find the module: %w", err)
 	}
-	cmd := exec.Command("go", "build", "-ldflags=-w", "-modfile=tools/s3.mod", "-o", dir,
+	// The server takes far longer to compile than to run, so only the standard library, which is
+	// already in the build cache, is optimized.
+	cmd := exec.Command("go", "build", "-gcflags=all=-N -l -dwarf=false", "-gcflags=std=",
+		"-ldflags=-s", "-modfile=tools/s3.mod", "-o", dir,
 		"github.com/versity/versitygw/cmd/versitygw")
 	cmd.Dir = filepath.Dir(strings.TrimSpace(string(module)))
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")

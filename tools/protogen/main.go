@@ -62,7 +62,9 @@ func run(check bool) error {
 	if want[apiTarget], err = openAPI(files.FindFileByPath(apiSource)); err != nil {
 		return err
 	}
-	for _, plugin := range []string{"protoc-gen-go", "protoc-gen-go-grpc"} {
+	for _, plugin := range []string{
+		"google.golang.org/protobuf/cmd/protoc-gen-go", "google.golang.org/grpc/cmd/protoc-gen-go-grpc",
+	} {
 		if err := generate(plugin, request, want); err != nil {
 			return err
 		}
@@ -182,7 +184,7 @@ func generate(plugin string, request *pluginpb.CodeGeneratorRequest, want map[st
 		return err
 	}
 	var out, stderr bytes.Buffer
-	cmd := exec.Command("go", "tool", "-modfile=tools/tools.mod", plugin)
+	cmd := exec.Command("go", "run", "-modfile=tools/tools.mod", plugin)
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = bytes.NewReader(in), &out, &stderr
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("%s: %w: %s", plugin, err, stderr.String())
