@@ -41,31 +41,46 @@ func RemoveBuilds() {
 	}
 }
 
+// commandPath is the import path of this module's commands, without their name.
+const commandPath = "github.com/flotilla-kv/flotilla/cmd/"
+
 // GoBuild builds commands of this module, such as "flotilla-node", into dir, with assertions on.
+//
+// "go run" keeps its executables in the build cache, unlike "go build", so all test packages
+// together link each command once. With -exec, it copies the executable instead of running it.
 func GoBuild(dir, tags string, commands ...string) error {
-	return goBuild(dir, tags, invariant.LinkerFlag, commands...)
+	for _, name := range commands {
+		err := runGo("run", "-exec=cp", "-ldflags="+invariant.LinkerFlag, "-tags", tags, commandPath+name, dir)
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
-func goBuild(dir, tags, linkerFlag string, commands ...string) error {
-	// Debug information takes most of the linker's time. Stack traces and profiles do not need it.
-	cmd := exec.Command("go", "build", "-ldflags=-w "+linkerFlag, "-tags", tags, "-o", dir)
-	for _, name := range commands {
-		cmd.Args = append(cmd.Args, "github.com/flotilla-kv/flotilla/cmd/"+name)
-	}
+func runGo(args ...string) error {
+	cmd := exec.Command("go", args...)
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("build %v: %w\n%s", commands, err, out)
+		return fmt.Errorf("%s: %w\n%s", cmd, err, out)
 	}
 	return nil
 }
 
 // BuildCurrent builds flotilla, flotilla-node and flotilla-loadtest from this tree, for
 // measurements. As in a release, expensive assertions are off.
-func BuildCurrent() (dir string, err error) { return buildAll("current", "") }
+func BuildCurrent() (dir string, err error) {
+	return Build("current", func(dir string) error {
+		// Debug information takes most of the linker's time. Stack traces and profiles do not need it.
+		return runGo("build", "-ldflags=-w", "-tags=", "-o", dir,
+			commandPath+"flotilla", commandPath+"flotilla-node", commandPath+"flotilla-loadtest")
+	})
+}
 
-func buildAll(name, linkerFlag string) (dir string, err error) {
-	return Build(name, func(dir string) error {
-		return goBuild(dir, "", linkerFlag, "flotilla", "flotilla-node", "flotilla-loadtest")
+// buildAsserting is like BuildCurrent, for tests: expensive assertions are on.
+func buildAsserting() (dir string, err error) {
+	return Build("asserting", func(dir string) error {
+		return GoBuild(dir, "", "flotilla", "flotilla-node", "flotilla-loadtest")
 	})
 }
 
@@ -75,7 +90,7 @@ func Binary(t testing.TB, name string) string {
 	t.Helper()
 	build := BuildCurrent
 	if _, benchmark := t.(*testing.B); !benchmark {
-		build = func() (string, error) { return buildAll("asserting", invariant.LinkerFlag) }
+		build = buildAsserting
 	}
 	dir, err := build()
 	if err != nil {
