@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"os"
+	"reflect"
+	"slices"
 	"testing"
 
 	ds "github.com/ipfs/go-datastore"
@@ -11,12 +13,17 @@ import (
 	dstest "github.com/ipfs/go-datastore/test"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
+// splits are the bounds between the ranges of a datastore's keys.
+var splits = []string{"ds/5", "ds/b", "ds/prefix/sub"}
+
 func TestMain(m *testing.M) {
+	dstest.ElemCount = 20 // the suite's minimum: every case runs, with a fifth of the commits
 	code := m.Run()
 	testcluster.RemoveBuilds()
 	os.Exit(code)
@@ -40,7 +47,7 @@ func open(t *testing.T) *Datastore {
 	cluster.KillOnCleanup()
 	cluster.StartAll()
 	c := cluster.Open()
-	for _, at := range []string{"ds/5", "ds/b", "ds/prefix/sub"} {
+	for _, at := range splits {
 		must(t, c.Admin(t.Context(), func(ctx context.Context, a adminpb.AdminClient) error {
 			_, err := a.SplitRange(ctx, &adminpb.SplitRangeRequest{Key: kv.UserKey(nil, []byte(at))})
 			return err
@@ -49,12 +56,31 @@ func open(t *testing.T) *Datastore {
 	return New(c, "ds")
 }
 
+// openInMemory is like open, on the in-memory cluster.
+func openInMemory(t *testing.T) *Datastore {
+	t.Helper()
+	cluster := clienttest.Start(t, 3)
+	for _, at := range splits {
+		cluster.Split(at)
+	}
+	c, err := client.Open(t.Context(), cluster.Endpoints())
+	must(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	return New(c, "ds")
+}
+
 func TestDatastore(t *testing.T) {
 	d := open(t)
-	dstest.ElemCount = 20 // the suite's minimum: every case runs, with a fifth of the commits
+	// The combinations wait for about 50,000 commits, one at a time.
+	dstest.BasicSubtests = slices.DeleteFunc(dstest.BasicSubtests, func(f func(*testing.T, ds.Datastore)) bool {
+		return reflect.ValueOf(f).Pointer() == reflect.ValueOf(dstest.SubtestCombinations).Pointer()
+	})
 	dstest.SubtestAll(t, d)
 	t.Run("transactions", func(t *testing.T) { transactions(t, d) })
 }
+
+// The combinations of offsets, limits, filters and orders test only the adapter.
+func TestQueryCombinations(t *testing.T) { dstest.SubtestCombinations(t, openInMemory(t)) }
 
 // go-datastore's suite has no transactions. Here two each add a key to an empty datastore.
 func transactions(t *testing.T, d *Datastore) {
