@@ -80,6 +80,9 @@ func TestMembershipChangesCopyLittle(t *testing.T) {
 	} {
 		t.Run(shape, func(t *testing.T) {
 			t.Parallel()
+			if testing.Short() && strings.Contains(shape, "ranges=4000") {
+				t.Skip("-short leaves out the largest cluster")
+			}
 			w := settled(t, "world shuffled bytes=48M dead-after=1m "+shape)
 			check := func(change string, minimum int) {
 				moves := w.counters.moves

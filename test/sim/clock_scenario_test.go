@@ -49,7 +49,7 @@ func (s *Sim) holdPlacement() {
 // testIdleScenario runs an idle scenario for several seeds.
 func testIdleScenario(t *testing.T, act func(s *Sim, n *node, id ids.RangeID)) {
 	t.Helper()
-	for seed := uint64(301); seed <= 303; seed++ {
+	for _, seed := range scenarioSeeds(301, 3) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			if err := runIdleScenario(t, seed, act); err != nil {
 				t.Fatal(err)

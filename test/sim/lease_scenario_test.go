@@ -26,10 +26,22 @@ func undisturbed(seed uint64, nodes int) Options {
 	return o
 }
 
+// scenarioSeeds returns n consecutive seeds, or with -short only the first. A scenario fixes the
+// faults, so its seeds differ only in timing.
+func scenarioSeeds(first, n uint64) (seeds []uint64) {
+	if testing.Short() {
+		n = 1
+	}
+	for i := range n {
+		seeds = append(seeds, first+i)
+	}
+	return seeds
+}
+
 // testScenario runs a scenario for several seeds.
 func testScenario(t *testing.T, nodes int, act func(s *Sim)) {
 	t.Helper()
-	for seed := uint64(201); seed <= 204; seed++ {
+	for _, seed := range scenarioSeeds(201, 4) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r := runScenario(t, undisturbed(seed, nodes), func(s *Sim) {
 				s.net.good()

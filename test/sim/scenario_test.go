@@ -24,7 +24,7 @@ func calm(seed uint64) Options {
 // heals. Throughout, a client reads directly from the old leader. Those reads are part of the
 // history, so one stale result fails the test.
 func TestOldLeaderIsCutOffAndBroughtBack(t *testing.T) {
-	for seed := uint64(101); seed <= 106; seed++ {
+	for _, seed := range scenarioSeeds(101, 6) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			var answered, refused int
 			r := runScenario(t, calm(seed), func(s *Sim) {
