@@ -9,7 +9,10 @@ import (
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
-var onlyLong = flag.Bool("process.long", false, "run only the tests that -short skips")
+var (
+	onlyLong = flag.Bool("process.long", false, "run only the tests that -short skips")
+	sample   = flag.Bool("process.sample", false, "repeat similar cases less often, and pace background loads")
+)
 
 func TestMain(m *testing.M) {
 	defer testcluster.RemoveBuilds()
@@ -60,14 +63,16 @@ func startCluster(t testing.TB, n int, flags ...string) *cluster {
 	return c
 }
 
-// poll is like wait.NoError but pauses longer between attempts. Use it when each attempt starts a
-// process.
+// poll is like wait.NoError but pauses longer between attempts, and longer still as the wait goes on.
+// Use it when each attempt starts a process, which costs about 50 ms of CPU time.
 func (c *cluster) poll(what string, try func() error) {
 	c.T.Helper()
+	pause := 100 * time.Millisecond
 	wait.NoError(c.T, what, func() error {
 		err := try()
 		if err != nil {
-			time.Sleep(100 * time.Millisecond)
+			time.Sleep(pause)
+			pause = min(pause*5/4, 400*time.Millisecond)
 		}
 		return err
 	})

@@ -90,9 +90,12 @@ func TestALargeClusterLimitsItsPeers(t *testing.T) {
 	leader.Start()
 	c.AwaitHealthy(2 * time.Minute)
 
-	verified := make(chan result, 1)
+	verified, duration := make(chan result, 1), "15s"
+	if *sample {
+		duration = "6s"
+	}
 	go func() {
-		verified <- c.Run("", "flotilla-loadtest", "verify", "--duration", "15s", "--clients", "8",
+		verified <- c.Run("", "flotilla-loadtest", "verify", "--duration", duration, "--clients", "8",
 			"--endpoints", strings.Join(c.Endpoints(), ","))
 	}()
 	for i := 0; len(verified) == 0; i++ {

@@ -4,4 +4,5 @@
 //
 // Every test calls either quick or long. The -short flag runs only the quick tests and
 // -process.long only the others, so the two runs together cover the suite exactly once.
+// CI adds -process.sample, which runs every test with fewer repetitions.
 package process

@@ -105,7 +105,7 @@ func TestTheManualEncryptsAClusterAndRotatesItsKeysUnderLoad(t *testing.T) {
 	setUp, rotate, removeOldKey := blocks[0], blocks[1], blocks[2]
 	c := startCluster(t, 3, repairFlags)
 	cl := c.Open()
-	w := startWriters(c, cl, 2)
+	w := startBackgroundWriters(c, cl, 2)
 	w.awaitProgress(t, 20, wait.Timeout)
 
 	// The first node goes last, because the new ones join through it.

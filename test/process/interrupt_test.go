@@ -86,6 +86,9 @@ func interruptEachStep(t *testing.T, prepare func(*testing.T) interruptTrial) {
 	steps, _ := first.runUntil(t, "")
 	first.checkAndRepeat(t)
 	t.Logf("steps: %v", steps)
+	if *sample {
+		steps = sampleSteps(steps)
+	}
 	var missed atomic.Int64
 	var trials errgroup.Group
 	if trials.SetLimit(1); first.independent {
@@ -107,6 +110,16 @@ func interruptEachStep(t *testing.T, prepare func(*testing.T) interruptTrial) {
 	if _ = trials.Wait(); 2*int(missed.Load()) >= len(steps) {
 		t.Errorf("%d of %d steps were not interrupted", missed.Load(), len(steps))
 	}
+}
+
+// sampleSteps returns the first step of each kind, and the step in the middle of the command.
+func sampleSteps(steps []string) (sampled []string) {
+	for i, step := range steps {
+		if strings.HasSuffix(step, "-1") || i == len(steps)/2 {
+			sampled = append(sampled, step)
+		}
+	}
+	return sampled
 }
 
 // runUntil runs the command until it succeeds or is killed after a step, and returns its steps.

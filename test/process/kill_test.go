@@ -21,8 +21,19 @@ type writers struct {
 	acked map[string]string
 	order []string // keys in order of acknowledgement
 	fails atomic.Int64
+	pause atomic.Int64 // between the writes of one client, in nanoseconds
 	group sync.WaitGroup
 	stop  context.CancelFunc
+}
+
+// startBackgroundWriters is for a test that needs writes throughout, but not as many as possible.
+// With -process.sample, the writers run at full speed only during awaitProgress.
+func startBackgroundWriters(c *cluster, cl *client.Client, n int) *writers {
+	w := startWriters(c, cl, n)
+	if *sample {
+		w.pause.Store(int64(50 * time.Millisecond))
+	}
+	return w
 }
 
 func startWriters(c *cluster, cl *client.Client, n int) *writers {
@@ -31,6 +42,7 @@ func startWriters(c *cluster, cl *client.Client, n int) *writers {
 	for i := range n {
 		w.group.Go(func() {
 			for seq := 0; ctx.Err() == nil; seq++ {
+				time.Sleep(time.Duration(w.pause.Load()))
 				key, value := fmt.Sprintf("w%d/%06d", i, seq), fmt.Sprintf("v%d.%d", i, seq)
 				call, done := context.WithTimeout(ctx, 20*time.Second)
 				_, err := cl.Put(call, []byte(key), []byte(value))
@@ -95,6 +107,7 @@ func (w *writers) verify(t *testing.T, cl *client.Client) {
 // a fault.
 func (w *writers) awaitProgress(t *testing.T, by int, limit time.Duration) {
 	t.Helper()
+	defer w.pause.Store(w.pause.Swap(0))
 	want, end := w.count()+by, time.Now().Add(limit)
 	for w.count() < want {
 		if time.Now().After(end) {

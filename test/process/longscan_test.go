@@ -34,7 +34,7 @@ func TestAScanOutlivesTheGCWindow(t *testing.T) {
 			t.Fatalf("row %d is %s = %s", n, row.Key, row.Value)
 		}
 		if n++; n == 1 {
-			for began := time.Now(); time.Since(began) < 4*window; {
+			for began := time.Now(); time.Since(began) < 4*window; time.Sleep(window / 2) {
 				fill("new")
 			}
 			if r := c.Flotilla("kv", "del", "--prefix", "k01"); r.Code != 0 {

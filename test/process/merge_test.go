@@ -40,7 +40,7 @@ func TestARangeIsMergedRightAfterItWasRelocated(t *testing.T) {
 		}
 		return ""
 	})
-	w := startWriters(c, c.Open(), 4)
+	w := startBackgroundWriters(c, c.Open(), 4)
 	w.awaitProgress(t, 50, 30*time.Second)
 	for round := range rounds {
 		if r := c.Flotilla("ranges", "split", "--at", "w2/"); r.Code != 0 {

@@ -228,7 +228,7 @@ func TestANodeIsDecommissionedUnderLoad(t *testing.T) {
 	c.presplit(12, "--key-prefix", "w")
 	c.until(60*time.Second, replicated(3))
 	cl := c.Open()
-	w := startWriters(c, cl, 8)
+	w := startBackgroundWriters(c, cl, 8)
 	w.awaitProgress(t, 100, 30*time.Second)
 	out := c.process(2)
 	if r := c.Flotilla("nodes", "decommission", "n2"); r.Code != 0 {

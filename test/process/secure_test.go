@@ -23,7 +23,7 @@ func TestARunningClusterEnablesTLS(t *testing.T) {
 			t.Fatalf("%s: %s", line, r.Stderr)
 		}
 	}
-	plain := startWriters(c, c.Open(), 4)
+	plain := startBackgroundWriters(c, c.Open(), 4)
 	restart := func(p *process, w *writers, change func(flags []string) []string) {
 		t.Helper()
 		if err := p.Stop(); err != nil {
@@ -51,7 +51,7 @@ func TestARunningClusterEnablesTLS(t *testing.T) {
 		t.Errorf("%d writes failed without TLS", failed)
 	}
 	plain.verify(t, ann)
-	secure := startWriters(c, ann, 4)
+	secure := startBackgroundWriters(c, ann, 4)
 	for _, p := range c.Nodes {
 		restart(p, secure, func(flags []string) []string {
 			return slices.DeleteFunc(flags, func(f string) bool { return f == "--accept-plaintext" })

@@ -185,6 +185,10 @@ func Run(t testing.TB, input, name string, args ...string) Result {
 	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
+	if _, test := t.(*testing.T); test && filepath.Base(name) == "flotilla" {
+		// Garbage collection takes a third of the CPU time of a short command.
+		cmd.Env = append(os.Environ(), "GOGC=400")
+	}
 	var stdout, stderr strings.Builder
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(input), &stdout, &stderr
 	err := cmd.Run()
