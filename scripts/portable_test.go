@@ -26,7 +26,9 @@ func TestScriptsSuitMacOS(t *testing.T) {
 		if !pattern.MatchString(rule.example) {
 			t.Errorf("%s does not match %s", pattern, rule.example)
 		}
-		for _, file := range []string{"cluster", "released/build", "../Makefile"} {
+		for _, file := range []string{
+			"cluster", "released/build", "../Makefile", "../test/ci.mk", "../test/rare.mk",
+		} {
 			text, err := os.ReadFile(file)
 			if err != nil {
 				t.Fatal(err)

@@ -1,4 +1,4 @@
-# Runs the targets of .ci/run as parallel jobs.
+# Runs the parts of "make test-all" as parallel jobs. test/lint checks that none is missing.
 name: CI
 
 on:
@@ -15,31 +15,26 @@ concurrency:
 
 jobs:
   test:
-    name: ${{ matrix.targets }}
+    name: ${{ matrix.target }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        targets:
-          - test test-browser test-datastore test-api-clients
-          - static
-          - race-packages race-nodes
-          - sim-rest canary-quick test-unit-rest test-distance
-          - process-rest process-memory
+        target: [static, test, with-processes, without-processes, alone]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the compatibility tests build earlier releases
           persist-credentials: false
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version-file: go.mod
           cache: false # each job compiles other variants, and needs its own cache
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
-      - uses: actions/cache@v4
+      - uses: actions/cache@v6
         with:
           path: ${{ runner.temp }}/cache
           key: go-${{ strategy.job-index }}-${{ hashFiles('go.mod', '**/*.sum') }}-${{ github.sha }}
@@ -50,5 +45,5 @@ jobs:
           cache=$RUNNER_TEMP/cache
           mkdir -p "$cache"
           sudo env "PATH=$PATH" "GOCACHE=$cache/build" "GOMODCACHE=$cache/modules" \
-            "RELEASE_CACHE=$cache/releases" bash .ci/run ${{ matrix.targets }}
+            "RELEASE_CACHE=$cache/releases" bash .ci/run ${{ matrix.target }}
           sudo chown -R "$USER" "$cache" # the cache is saved without root

@@ -28,15 +28,15 @@ jobs:
           - target: test-control-plane
             packages: nftables
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the compatibility tests build earlier releases
           persist-credentials: false
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@v7
         with:
           go-version-file: go.mod
           cache: false # the tests run as root
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - if: matrix.packages
@@ -50,7 +50,7 @@ jobs:
           sudo git config --global --add safe.directory '*'
           sudo env "PATH=$PATH" SEEDS=30 "FIRST=$((GITHUB_RUN_NUMBER * 100))" bash .ci/run ${{ matrix.target }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: fuzz-inputs-${{ matrix.target }}
           path: "**/testdata/fuzz"

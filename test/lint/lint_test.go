@@ -287,11 +287,11 @@ func TestDocumentedMakeTargetsExist(t *testing.T) {
 	m := loadModule(t)
 	targets := map[string]bool{}
 	for _, match := range regexp.MustCompile(`(?m)^([a-z-]+):`).FindAllStringSubmatch(
-		m.texts["Makefile"], -1) {
+		m.texts["Makefile"]+m.texts["test/ci.mk"]+m.texts["test/rare.mk"], -1) {
 		targets[match[1]] = true
 	}
-	if !targets["test"] || !targets["help"] {
-		t.Fatalf("targets read from the Makefile: %v", targets)
+	if !targets["test"] || !targets["test-all"] || !targets["test-release"] {
+		t.Fatalf("targets read from the makefiles: %v", targets)
 	}
 	use := regexp.MustCompile("(?m)(?:`|^\\$ )make ([a-z-]+)")
 	for _, doc := range documents(t, m) {
@@ -300,6 +300,27 @@ func TestDocumentedMakeTargetsExist(t *testing.T) {
 				t.Errorf("%s: unknown make target %s", doc, match[1])
 			}
 		}
+	}
+}
+
+// .ci/run makes test-all, whereas GitHub runs each of its parts as a job.
+func TestGitHubRunsEveryPartOfTestAll(t *testing.T) {
+	t.Parallel()
+	workflow, err := os.ReadFile(filepath.Join(moduleRoot, ".github/workflows/ci.yml"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	rule := regexp.MustCompile(`(?m)^test-all: ##.*\n((?:\t.*\n)+)`).FindStringSubmatch(
+		loadModule(t).texts["test/ci.mk"])
+	matrix := regexp.MustCompile(`(?m)^ +target: \[(.*)\]$`).FindStringSubmatch(string(workflow))
+	if rule == nil || matrix == nil {
+		t.Fatalf("found the rule %q and the matrix %q", rule, matrix)
+	}
+	parts := slices.DeleteFunc(strings.Fields(rule[1]), func(word string) bool {
+		return word == "@$(MAKE)" || strings.HasPrefix(word, "-j")
+	})
+	if jobs := strings.Split(matrix[1], ", "); !slices.Equal(jobs, parts) {
+		t.Errorf("the workflow runs %q, but test-all runs %q", jobs, parts)
 	}
 }
 

@@ -41,7 +41,7 @@ const (
 // directory.
 const functions = `
 make() {
-  grep -q "^$1:" "$REPOSITORY/Makefile" || return
+  grep -q "^$1:" "$REPOSITORY/Makefile" "$REPOSITORY"/test/*.mk || return
   if [[ $1 == cluster ]]; then scripts/cluster up --base-port "$BASE_PORT"; fi
 }
 go() { command go -C "$REPOSITORY" "$1" -overlay "$PWD/overlay.json" "${@:2}"; }
