@@ -113,6 +113,9 @@ func browserOptions(path, home string) []chromedp.ExecAllocatorOption {
 		chromedp.ExecPath(path), chromedp.UserDataDir(home), chromedp.StartTimeout(wait.Timeout),
 		chromedp.Env("HOME="+home, "XDG_CONFIG_HOME="+home, "XDG_CACHE_HOME="+home),
 		chromedp.Flag("no-sandbox", os.Getuid() == 0),
+		// Chromium draws parts of its own window as web pages, even if it is headless.
+		chromedp.Flag("disable-features", "Translate,BlinkGenPropertyTrees,InitialWebUI,WebUIReloadButton,"+
+			"WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI"),
 		chromedp.Flag("host-resolver-rules", "MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
 	for _, name := range []string{
 		"disable-background-networking", "disable-component-update", "disable-sync", "disable-quic",

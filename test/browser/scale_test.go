@@ -16,9 +16,12 @@ import (
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 )
 
-var scale = flag.Int("scale", 10, "ranges in TestPageLoadTimes, with 1,000 keys each and a keyspace for every ten")
+var (
+	scale     = flag.Int("scale", 10, "ranges in TestPageLoadTimes, with 1,000 keys each and a keyspace for every ten")
+	pageLoads = flag.Int("loads", 1, "how often TestPageLoadTimes loads each page")
+)
 
-const keysPerRange, rangesPerKeyspace, pageLoads = 1000, 10, 3
+const keysPerRange, rangesPerKeyspace = 1000, 10
 
 // recordLoadTime notes the milliseconds from the navigation until a page has all of its data.
 const recordLoadTime = `window.loaded = new Promise((resolve) => new MutationObserver(() => {
@@ -39,7 +42,7 @@ func TestPageLoadTimes(t *testing.T) {
 		"/activity/hot", "/activity/slow", "/activity/clients", "/activity/locks", "/events",
 	}
 	times := map[string][]float64{}
-	for range pageLoads {
+	for range *pageLoads {
 		for _, path := range paths {
 			var millis float64
 			b.visit(path)
@@ -49,7 +52,7 @@ func TestPageLoadTimes(t *testing.T) {
 	}
 	for _, path := range paths {
 		slices.Sort(times[path])
-		t.Logf("median %4.0f ms, worst %4.0f ms: %s", times[path][pageLoads/2], slices.Max(times[path]), path)
+		t.Logf("median %4.0f ms, worst %4.0f ms: %s", times[path][*pageLoads/2], slices.Max(times[path]), path)
 	}
 }
 
