@@ -24,15 +24,11 @@ timed-%:
 # Each target here is a job in .github/workflows/ci.yml, and test/lint checks that the lists agree.
 .PHONY: test-all
 test-all: ## all that a change must pass; CI runs this
-	@$(MAKE) static
 	@$(MAKE) test
 	@$(MAKE) -j2 with-processes without-processes
 	@$(MAKE) alone
 
-.PHONY: static with-processes without-processes alone
-static: ## go vet, staticcheck, actionlint, generate-check and api-check
-	@$(MAKE) timed-vet
-	@$(MAKE) -j2 timed-staticcheck timed-actionlint timed-generate-check timed-api-check
+.PHONY: with-processes without-processes alone
 # These tests have real deadlines, and often wait. The stages of one line overlap only after the other
 # group has ended, and has returned its job slot.
 with-processes:
@@ -41,8 +37,8 @@ with-processes:
 	@$(MAKE) timed-test-api-clients timed-test-browser timed-test-datastore
 # These have no deadlines, and get the CPU time that the others leave.
 without-processes:
-	@nice $(MAKE) SIM_TIMEOUT=45m SEEDS=3 timed-test-unit-rest timed-sim-rest timed-canary-quick \
-	  timed-sites timed-test-distance timed-race-compile
+	@nice $(MAKE) SIM_TIMEOUT=45m SEEDS=3 timed-test-unit-rest $(STATIC:%=timed-%) \
+	  timed-sim-rest timed-canary-quick timed-sites timed-race-compile timed-test-distance
 # These need all cores to meet their deadlines.
 alone:
 	@$(MAKE) timed-race-packages
@@ -57,7 +53,10 @@ compile-dependencies:
 # Packages with files that only the canary tag compiles.
 PLANTED = $(sort $(dir $(shell grep -rl --include='*.go' '^//go:build canary' .)))
 
-.PHONY: vet staticcheck actionlint
+STATIC := vet staticcheck actionlint generate-check api-check
+
+.PHONY: static vet staticcheck actionlint
+static: $(STATIC) ## go vet, staticcheck, actionlint, generate-check and api-check
 vet:
 	$(GO) vet ./...
 	$(GO) vet -tags canary $(PLANTED)
@@ -167,8 +166,12 @@ test-datastore: ## go-datastore's test suite, on the adapter in examples/datasto
 	cd examples/datastore && $(GO) vet ./... && $(TEST) -count=1 -timeout 25m
 
 # The packages where most goroutines share memory. CI runs them under the race detector, with
-# ./server/... and the THREADED tests.
+# SERVER and the THREADED tests.
 CONCURRENT := ./etcd ./rpc ./store/... ./client ./backup/agent
+# The node, whose tests also run all packages below ./server, and those of them whose own tests start
+# several goroutines.
+SERVER := ./server $(addprefix ./server/,fairshare internal/connlimit internal/driver internal/pool \
+  internal/rollout kvservice membudget muxport proxy)
 # Packages whose tests mostly step the code on one goroutine, where the race detector finds nothing.
 # It runs only the tests in their files that start goroutines.
 STEPPED := ./multiraft ./ranges ./store/mvcc ./client/core
@@ -187,10 +190,10 @@ NEED_CC = command -v "$$($(GO) env CC)" >/dev/null || \
 
 .PHONY: race-compile race-packages race-nodes
 race-compile:
-	@$(NEED_CC); CGO_ENABLED=1 $(GO) list -export $(RACE_BUILD) $(CONCURRENT) ./server/... >/dev/null
+	@$(NEED_CC); CGO_ENABLED=1 $(GO) list -export $(RACE_BUILD) $(CONCURRENT) $(SERVER) >/dev/null
 race-packages:
 	@$(NEED_CC); set -ex; \
 	  $(RACE) -parallel $(PARALLEL) $(call except,$(CONCURRENT),$(STEPPED)); \
 	  $(RACE) -run '^($(THREADED))$$' $(STEPPED)
 race-nodes:
-	@$(NEED_CC); set -x; $(RACE) -parallel 4 ./server/...
+	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(SERVER)

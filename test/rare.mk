@@ -80,7 +80,7 @@ test-race: ## unit tests under the race detector (needs a C compiler)
 .PHONY: race-rest
 race-rest: ## the part of test-race that test-all leaves out
 	@$(NEED_CC); set -x; $(RACE) -parallel $(PARALLEL) \
-	  $(call except,./...,$(RACE_EXCEPT) $(CONCURRENT) ./server/... $(STEPPED) $(NODES) $(COMMANDS))
+	  $(call except,./...,$(RACE_EXCEPT) $(CONCURRENT) $(SERVER) $(STEPPED) $(NODES) $(COMMANDS))
 	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(NODES)
 	@$(NEED_CC); set -x; $(RACE) -parallel 4 $(COMMANDS)
 

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [static, test, with-processes, without-processes, alone]
+        target: [test, with-processes, without-processes, alone]
     steps:
       - uses: actions/checkout@v7
         with:
