@@ -288,6 +288,7 @@ func (n *node) start(addr string) error {
 	g.RegisterService(streamService(), n)
 	g.RegisterService(watchService(), n)
 	adminpb.RegisterAdminServer(g, &admin{node: n})
+	adminpb.RegisterClockServer(g, clock{})
 	n.server.mu.Lock()
 	n.addr, n.grpc, n.leaving = listener.Addr().String(), g, false
 	n.server.electLocked()
@@ -418,4 +419,16 @@ func (a *admin) TransferLeader(
 		}
 	}
 	return nil, status.Errorf(codes.NotFound, "range %d does not exist", r.GetRangeId())
+}
+
+// clock reports a cluster time that agrees with the system clock.
+type clock struct {
+	adminpb.UnimplementedClockServer
+}
+
+// ShowClock returns the present.
+func (clock) ShowClock(
+	context.Context, *adminpb.ShowClockRequest,
+) (*adminpb.ShowClockReply, error) {
+	return &adminpb.ShowClockReply{Now: uint64(present())}, nil
 }

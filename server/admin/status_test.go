@@ -108,7 +108,9 @@ func TestAResumingNodeIsNotReportedAsCutOff(t *testing.T) {
 	// The explanation replaces the problems that report the node as silent.
 	reply := statusOf(3)
 	s := reply.Nodes[1]
-	reply.Problems = []string{"n2 silent for 20s", "n3 silent for 9s", lapsedText(s, 1)}
+	addProblem(reply, finding.Down, 2, "n2 silent for 20s")
+	addProblem(reply, finding.Down, 3, "n3 silent for 9s")
+	addProblem(reply, finding.Down, 2, lapsedText(s, 1))
 	if !markResuming(reply, s, statusOf(1), 1) || len(reply.GetProblems()) != 2 {
 		t.Errorf("problems %q", reply.GetProblems())
 	}
@@ -119,7 +121,7 @@ func TestFullDiskIsReportedAsOneProblem(t *testing.T) {
 	t.Parallel()
 	own := statusOf(1)
 	own.Nodes[0].ReadOnly, own.Nodes[0].DiskStalled = true, true
-	own.Problems = []string{ProblemDiskFull}
+	addProblem(own, finding.DiskFull, 0, ProblemDiskFull)
 	reply := statusOf(2)
 	markNotLive(reply, reply.Nodes[0], finding.Down, lapsedText(reply.Nodes[0], 2))
 	mergeLocalStatus(reply, reply.Nodes[0], own)
@@ -144,9 +146,11 @@ func TestSetLeaderlessReplacesTheProblems(t *testing.T) {
 		{2, 1, "n3 silent for 4 s|1 range has no leader"},
 		{0, 7, "n3 silent for 4 s|7 ranges have no leader"},
 	} {
-		r := &adminpb.StatusReply{Leaderless: c.known, Problems: []string{"n3 silent for 4 s"}}
+		r := &adminpb.StatusReply{Leaderless: c.known}
+		addProblem(r, finding.Down, 3, "n3 silent for 4 s")
 		if c.known > 0 {
-			r.Problems = append(r.Problems, "r5 has no leader", "r6 has no leader")
+			addProblem(r, finding.Leaderless, 0, "r5 has no leader")
+			addProblem(r, finding.Leaderless, 0, "r6 has no leader")
 		}
 		setLeaderless(r, c.count)
 		if got := strings.Join(r.GetProblems(), "|"); got != c.want || r.GetLeaderless() != c.count {
@@ -161,7 +165,7 @@ func TestLocalProblemsBecomeClusterProblems(t *testing.T) {
 	t.Parallel()
 	own := statusOf(1)
 	own.Nodes[0].ReadOnly, own.Nodes[0].DiskStalled, own.Nodes[0].Leaders = true, true, 4
-	own.Problems = []string{ProblemStarting}
+	addProblem(own, finding.Transition, 0, ProblemStarting)
 	reply := statusOf(2)
 	for range 2 { // no duplicates
 		if led := mergeLocalStatus(reply, reply.Nodes[0], own); led != 4 {

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/placement"
 	"github.com/flotilla-kv/flotilla/placement/meta"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -84,7 +85,7 @@ func TestErrorsMapToStatusCodes(t *testing.T) {
 		{wrapped(meta.ErrRetry), codes.Unavailable, false},
 		{ErrNotDriver, codes.Unavailable, false},
 		{status.Error(codes.InvalidArgument, "no id"), codes.InvalidArgument, true},
-		{status.Error(codes.NotFound, noderpc.WaitingToJoin), codes.NotFound, false},
+		{refusal.NotJoined.Errorf(noderpc.WaitingToJoin), codes.NotFound, false},
 		{status.Error(codes.Unimplemented, "an older node"), codes.Unimplemented, false},
 	} {
 		got := StatusError(c.err)

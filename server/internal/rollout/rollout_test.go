@@ -59,10 +59,9 @@ func (f *fakeCluster) info() *adminpb.RangeInfo {
 func (f *fakeCluster) ListRanges(
 	context.Context, *adminpb.ListRangesRequest,
 ) (*adminpb.ListRangesReply, error) {
-	d := f.info().GetDescriptor_()
 	return &adminpb.ListRangesReply{
 		Ranges: []*adminpb.RangeInfo{f.info()},
-		Folded: &adminpb.FoldedRanges{End: d.GetEnd(), Gap: d.GetStart()[0] != kv.SystemPrefix},
+		Folded: &adminpb.FoldedRanges{End: []byte{kv.EndPrefix}, Gap: f.gap},
 	}, nil
 }
 
