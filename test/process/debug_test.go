@@ -26,8 +26,12 @@ func TestDebugReadsTheDirectoriesOfEachRelease(t *testing.T) {
 			unpack(t, filepath.Join(releasedDir, release, end, "data.tar.gz"), root)
 			dir := filepath.Join(root, "n1")
 			before, key := directoryContents(t, dir), storeKeyFlags(release+"/"+end)
+			logged := `"user/150"`
+			if release == previousRelease && end == "killed" {
+				logged = "c/version" // the other ranges are dormant, and have no log
+			}
 			for line, want := range map[string]string{
-				"check": "OK  n1", "ranges": "n1,n2,n3", "log --keys": `"user/150"`, "keys user/150": `"user/150"`,
+				"check": "OK  n1", "ranges": "n1,n2,n3", "log --keys": logged, "keys user/150": `"user/150"`,
 				"export " + filepath.Join(root, "backup"): "rows",
 			} {
 				r := runDebug(t, dir, append(strings.Fields(line), key...)...)
