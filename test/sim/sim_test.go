@@ -167,7 +167,7 @@ func TestReplay(t *testing.T) {
 // Failures can be replayed only if a seed always yields the same trace. One of the runs has every
 // feature, including the backup agents' coroutines, and both tear writes.
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
-	all := withSpans(withBackups(baseOptions(4)))
+	all := withSpans(withBackups(baseOptions(7)))
 	all.Expiry, all.Modes, all.Removals, all.Queues, all.Gateways = true, true, true, true, 3
 	dormant := withDormancy(all)
 	dormant.Seed = 6
