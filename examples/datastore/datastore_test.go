@@ -72,9 +72,10 @@ func openInMemory(t *testing.T) *Datastore {
 func TestDatastore(t *testing.T) {
 	d := open(t)
 	// The combinations wait for about 50,000 commits, one at a time.
-	dstest.BasicSubtests = slices.DeleteFunc(dstest.BasicSubtests, func(f func(*testing.T, ds.Datastore)) bool {
+	isCombinations := func(f func(*testing.T, ds.Datastore)) bool {
 		return reflect.ValueOf(f).Pointer() == reflect.ValueOf(dstest.SubtestCombinations).Pointer()
-	})
+	}
+	dstest.BasicSubtests = slices.DeleteFunc(dstest.BasicSubtests, isCombinations)
 	dstest.SubtestAll(t, d)
 	t.Run("transactions", func(t *testing.T) { transactions(t, d) })
 }

@@ -50,7 +50,8 @@ const commandPath = "github.com/flotilla-kv/flotilla/cmd/"
 // together link each command once. With -exec, it copies the executable instead of running it.
 func GoBuild(dir, tags string, commands ...string) error {
 	for _, name := range commands {
-		err := runGo("run", "-exec=cp", "-ldflags="+invariant.LinkerFlag, "-tags", tags, commandPath+name, dir)
+		err := runGo("run", "-exec=cp", "-ldflags="+invariant.LinkerFlag, "-tags", tags,
+			commandPath+name, dir)
 		if err != nil {
 			return err
 		}
@@ -71,7 +72,7 @@ func runGo(args ...string) error {
 // measurements. As in a release, expensive assertions are off.
 func BuildCurrent() (dir string, err error) {
 	return Build("current", func(dir string) error {
-		// Debug information takes most of the linker's time. Stack traces and profiles do not need it.
+		// Debug information takes most of the linker's time, and profiles do not need it.
 		return runGo("build", "-ldflags=-w", "-tags=", "-o", dir,
 			commandPath+"flotilla", commandPath+"flotilla-node", commandPath+"flotilla-loadtest")
 	})
