@@ -32,7 +32,7 @@ test-all: ## all that a change must pass; CI runs this
 # These tests have real deadlines, and often wait. The stages of one line overlap only after the other
 # group has ended, and has returned its job slot.
 with-processes:
-	@$(MAKE) timed-test-tools timed-process-quick
+	@$(MAKE) timed-test-tools timed-test-manual timed-process-quick
 	@$(MAKE) timed-process-rest
 	@$(MAKE) timed-test-api-clients timed-test-browser timed-test-datastore
 # These have no deadlines, and get the CPU time that the others leave.
