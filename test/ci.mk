@@ -29,12 +29,16 @@ test-all: ## all that a change must pass; CI runs this
 	@$(MAKE) alone
 
 .PHONY: with-processes without-processes alone
-# These tests have real deadlines, and often wait. The stages of one line overlap only after the other
-# group has ended, and has returned its job slot.
+# These tests have real deadlines, so they run one stage at a time. Those that mostly wait come first,
+# while the other group has work. process-rest can use all cores by itself.
 with-processes:
-	@$(MAKE) timed-test-tools timed-test-manual timed-process-quick
+	@$(MAKE) timed-test-tools
+	@$(MAKE) timed-test-manual
+	@$(MAKE) timed-process-quick
+	@$(MAKE) timed-test-api-clients
+	@$(MAKE) timed-test-browser
+	@$(MAKE) timed-test-datastore
 	@$(MAKE) timed-process-rest
-	@$(MAKE) timed-test-api-clients timed-test-browser timed-test-datastore
 # These have no deadlines, and get the CPU time that the others leave.
 without-processes:
 	@nice $(MAKE) SIM_TIMEOUT=45m SEEDS=3 timed-test-unit-rest $(STATIC:%=timed-%) \
