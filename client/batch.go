@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/plumbing"
@@ -203,43 +202,15 @@ func (c *Client) Atomic(ctx context.Context, writes []Op) (Version, error) {
 }
 
 // atomicFailure converts the response to an atomic batch into an error.
-//
-// On a conflict, nodes running the first Flotilla release report the current value but not its key.
-// If that value fails exactly one of the batch's comparisons, that comparison identifies the key.
-// Otherwise the error omits both key and version, because a caller could use the version with the
-// wrong key and overwrite data.
 func atomicFailure(verb string, writes []Op, r *kv.Response, cause error) error {
 	if n := r.Operation; n > 0 && n <= uint32(len(writes)) {
 		return failure(verb, writes[n-1].op.Key, r, cause)
 	}
 	switch r.Code {
-	case kv.CodeConflict:
-		fails := func(o Op) bool { return !o.holds(r) }
-		about := slices.IndexFunc(writes, fails)
-		if about < 0 || slices.ContainsFunc(writes[about+1:], fails) {
-			return &ConflictError{
-				Verb: verb, Detail: "a comparison failed, but the node did not report which key it was for",
-			}
-		}
-		return failure(verb, writes[about].op.Key, r, cause)
+	case kv.CodeConflict: // a version without its key could make the caller overwrite data
+		return &ConflictError{Verb: verb, Detail: "a comparison failed"}
 	case kv.CodeCrossRange, kv.CodeInvalid, kv.CodeTooLarge:
 		return failure(verb, nil, r, cause)
 	}
 	return failure(verb, writes[0].op.Key, r, cause) // all keys are in the first key's range
-}
-
-// holds reports whether the write's condition is true for the value in r.
-func (o *Op) holds(r *kv.Response) bool {
-	switch o.op.Expect {
-	case kv.ExpectAbsent:
-		return !r.Found
-	case kv.ExpectExists:
-		return r.Found
-	case kv.ExpectValue:
-		return r.Found && bytes.Equal(r.Value, o.op.Expected)
-	case kv.ExpectVersion:
-		return r.Found && r.Timestamp == o.op.ExpectedVersion
-	default:
-		return true
-	}
 }

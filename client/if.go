@@ -138,3 +138,19 @@ func (b *Choice) run(tx *Tx) (Chosen, error) {
 	}
 	return out, nil
 }
+
+// holds reports whether the write's condition is true for the value in r.
+func (o *Op) holds(r *kv.Response) bool {
+	switch o.op.Expect {
+	case kv.ExpectAbsent:
+		return !r.Found
+	case kv.ExpectExists:
+		return r.Found
+	case kv.ExpectValue:
+		return r.Found && bytes.Equal(r.Value, o.op.Expected)
+	case kv.ExpectVersion:
+		return r.Found && r.Timestamp == o.op.ExpectedVersion
+	default:
+		return true
+	}
+}

@@ -161,7 +161,7 @@ func ListPages(
 }
 
 // SearchRanges searches all ranges, and returns the first matches and the tally. list returns the
-// page that begins at a request's start. It may ignore the search.
+// page that begins at a request's start. It may be a plain list, such as a lookup returns.
 func SearchRanges(
 	query *adminpb.RangeSearch,
 	list func(*adminpb.ListRangesRequest) (*adminpb.ListRangesReply, error),

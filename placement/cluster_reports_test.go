@@ -24,7 +24,8 @@ func TestANewDriverRequestsAFewFullReportsAtATime(t *testing.T) {
 	d.SetActive(true, 0)
 	report := func(now time.Duration, n uint64, full bool) bool {
 		return d.Report(now, &metapb.NodeReport{
-			Node: &metapb.NodeDescriptor{NodeId: n, StoreId: n, NewestVersion: newest}, Leaders: leaders, Full: full,
+			Node: &metapb.NodeDescriptor{NodeId: n, StoreId: n,
+				NewestVersion: newest}, Leaders: leaders, Full: full,
 		}).GetWantFull()
 	}
 	heartbeats := func(now time.Duration, from uint64) (asked []uint64) {
@@ -74,7 +75,8 @@ func TestLeaderFollowsTerm(t *testing.T) {
 		d := activeDriver(t, newMemKV())
 		for i, f := range s.facts {
 			if s.disown && i == len(s.facts)-1 {
-				d.Report(0, &metapb.NodeReport{Full: true, Node: &metapb.NodeDescriptor{NodeId: 1, NewestVersion: newest}})
+				d.Report(0, &metapb.NodeReport{Full: true, Node: &metapb.NodeDescriptor{NodeId: 1,
+					NewestVersion: newest}})
 				if d.Range(7).GetLeaderNode() != 0 {
 					t.Errorf("%s: still led by a node whose full report omits the range", s.story)
 				}

@@ -71,7 +71,8 @@ func newLab(t testing.TB, seed uint64, nodes int, localities ...[]string) *lab {
 // join adds a node that can immediately receive replicas and leaders.
 func (l *lab) join(locality []string) *node {
 	id := uint64(len(l.c.nodes) + 1)
-	d := &metapb.NodeDescriptor{NodeId: id, StoreId: id, Address: fmt.Sprint("a:", id), Locality: locality, NewestVersion: newest}
+	d := &metapb.NodeDescriptor{NodeId: id, StoreId: id, Address: fmt.Sprint("a:", id), Locality: locality,
+		NewestVersion: newest}
 	l.c.register(d, 1)
 	n := l.c.node(ids.NodeID(id))
 	n.disk, n.diskFree = 1000*gib, 900*gib

@@ -32,8 +32,7 @@ import (
 //   - A new lease reuses the ID. If its row is written after the checkpoint, its version is above
 //     the checkpoint's closed timestamp (inherited.remaining). If the write is in flight at the
 //     checkpoint, the ID is not listed (sessions.writing).
-//   - This replica misses a later checkpoint. A snapshot deletes the stored one, and a release
-//     without checkpoints drops state.checkpoint when it applies any entry.
+//   - This replica misses a later checkpoint. A snapshot deletes the stored one.
 //
 // Two alternatives were rejected. With deadlines as timestamps, a forward clock jump would expire
 // sessions early. Deadlines in rows would fill keyspaces with history and conflict with

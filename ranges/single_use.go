@@ -37,8 +37,6 @@ import (
 //
 // A refusal of the guard is confirmed like a read at I, so it is final too.
 //
-// Package server/api sends such requests only from version.SingleUseIDs on.
-//
 // An abort thus writes nothing. In return, a new leader refuses some requests that nobody has
 // aborted. Their clients learn that they were not applied, and send them again with a new ID.
 

@@ -131,8 +131,10 @@ func TestAnOldBinaryIsRejectedInBothDirections(t *testing.T) {
 			t.Fatalf("%v was not notified that its messages are lost", n.id)
 		}
 	}
-	err := current.tr.handleHello(&metapb.Hello{NodeId: 2, ProtocolMin: 1, ProtocolMax: 1})
-	if err == nil || !strings.Contains(err.Error(), "upgrade n2") {
+	var refused *metapb.Hello
+	idle := NewTransport(Config{Self: 1, OnOldPeer: func(h *metapb.Hello) { refused = h }})
+	err := idle.handleHello(&metapb.Hello{NodeId: 2, ProtocolMin: 1, ProtocolMax: 1})
+	if err == nil || !strings.Contains(err.Error(), "upgrade n2") || refused.GetNodeId() != 2 {
 		t.Errorf("refused with %v", err)
 	}
 }

@@ -9,8 +9,7 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
-// quotasRecord is the node-local record that holds the full prefixes. It exists only from cluster
-// version version.Quotas on.
+// quotasRecord is the node-local record that holds the full prefixes.
 const quotasRecord = "full-prefixes"
 
 // loadQuotas refuses new data where the node did when it stopped. It may lead ranges long before a

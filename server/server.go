@@ -82,8 +82,8 @@ func New(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// newServer returns a Server that can call other nodes, but has neither ports nor a store.
-func newServer(cfg Config) (*Server, error) {
+// openPorts returns a Server that has its ports, but no store.
+func openPorts(cfg Config) (*Server, error) {
 	s := &Server{began: time.Now(), cfg: cfg.WithDefaults()}
 	if err := s.cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("invalid configuration: %w", err)
@@ -98,16 +98,9 @@ func newServer(cfg Config) (*Server, error) {
 		AuditLog: s.cfg.AuditLog, Logger: s.cfg.Logger, EtcdTLS: s.cfg.EtcdTLS.External,
 		Dialer: m.Dial, MetricsByPermission: s.cfg.MetricsByPermission,
 	})
-	return s, err
-}
-
-// openPorts returns a Server that has its ports, but no store.
-func openPorts(cfg Config) (*Server, error) {
-	s, err := newServer(cfg)
 	if err != nil {
 		return nil, err
 	}
-	m := s.cfg.Machine
 	if s.connections, err = connlimit.Max(); err != nil {
 		return nil, err
 	}

@@ -46,6 +46,11 @@ func (n *node) localStatus() *adminpb.StatusReply {
 	for _, text := range n.supersededProblems() {
 		add(finding.Alarm, text)
 	}
+	for peer, at := range n.oldPeers.Range {
+		if time.Since(at.(time.Time)) < oldPeerMemory {
+			add(finding.Alarm, fmt.Sprintf("cannot replicate with %v, whose release is too old: upgrade %[1]v", peer))
+		}
+	}
 	if words := n.otherCluster.Load(); words != nil {
 		add(finding.SplitBrain, *words)
 	}

@@ -8,8 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
-// A head row is eight varints, followed by optional fields in protobuf's wire format. Nodes below
-// version.KeyspaceControls ignore the optional fields, and drop them when they rewrite the row.
+// A head row is eight varints, followed by optional fields in protobuf's wire format.
 
 // Head is the first row of a keyspace, which holds its metadata.
 type Head struct {
@@ -26,8 +25,6 @@ type Head struct {
 	Loading uint64
 	// Removed is set if an administrator deleted the keyspace and nothing was written since.
 	Removed bool
-
-	// The remaining fields require version.KeyspaceControls.
 
 	// KeepRevisions is the history retention in revisions; 0 disables this kind of compaction.
 	KeepRevisions int64

@@ -47,14 +47,9 @@ func severalUsersHaveQuotas(list *metapb.AccessList, prefixes []*adminpb.PrefixU
 // NoteOpenMetrics adds a note on the nodes whose metrics show each team the others. Call it if the
 // cluster is SharedByTeams.
 func (s *Report) NoteOpenMetrics() {
-	var open, old []uint64
+	var open []uint64
 	for _, n := range s.Nodes {
-		switch {
-		case n.Decommissioned():
-		case n.metricsByPermission == nil:
-			old = append(old, n.ID)
-			fallthrough
-		case !*n.metricsByPermission:
+		if !n.Decommissioned() && !n.metricsByPermission {
 			open = append(open, n.ID)
 		}
 	}
@@ -62,8 +57,5 @@ func (s *Report) NoteOpenMetrics() {
 		return
 	}
 	note := fmt.Sprintf("several users have quotas, and each can read the others' prefixes and names in the metrics of %s: start the nodes with --metrics-by-permission", humanize.Nodes(open, ", "))
-	if len(old) > 0 {
-		note += fmt.Sprintf(", after you upgrade %s", humanize.Nodes(old, ", "))
-	}
 	s.Notes = append(s.Notes, note)
 }

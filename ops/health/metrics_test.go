@@ -48,8 +48,7 @@ func TestTheMetricsNoteNamesOnlyMembersWithoutTheFlag(t *testing.T) {
 	gone.Standing = metapb.NodeStanding_NODE_STANDING_DECOMMISSIONED
 	for want, second := range map[string]*bool{
 		"": new(true),
-		"n2: start the nodes with --metrics-by-permission":                       new(false),
-		"n2: start the nodes with --metrics-by-permission, after you upgrade n2": nil,
+		"n2: start the nodes with --metrics-by-permission": new(false),
 	} {
 		s := &Report{Nodes: []Node{newNode(node(1, new(true))), newNode(node(2, second)), newNode(gone)}}
 		s.NoteOpenMetrics()

@@ -119,7 +119,7 @@ type Node struct {
 
 	lateBecauseOf uint64 // the node whose shortage of CPU time makes this one seem down, or 0
 
-	metricsByPermission *bool // nil if its release lacks that flag
+	metricsByPermission bool
 }
 
 // Fetch queries the cluster and assesses its health. If support is set, the report includes leases
@@ -143,6 +143,11 @@ func newReport(r *adminpb.StatusReply, found availability) *Report {
 		MayLeave: r.GetMayLeave(), ClusterVersion: r.GetClusterVersion(),
 		OldestRelease: cmp.Or(r.GetOldestRelease(),
 			version.Cluster(r.GetClusterVersion()).OldestRelease()),
+	}
+	// A node of this release raises its peers, even while a driver of 0.7.0 waits for an older one.
+	upgraded := func(n *adminpb.NodeStatus) bool { return n.GetVersion() == version.Release }
+	if s.ClusterVersion < uint64(version.Oldest) && slices.ContainsFunc(r.GetNodes(), upgraded) {
+		s.ClusterVersion, s.OldestRelease = uint64(version.Oldest), version.Oldest.OldestRelease()
 	}
 	if s.Collecting && len(s.Problems) == 0 {
 		s.addProblem(finding.Transition, "the placement driver has just moved to another node and is still collecting node reports")
@@ -193,7 +198,7 @@ func newNode(n *adminpb.NodeStatus) Node {
 		Version: n.GetVersion(), UptimeSeconds: n.GetUptimeSeconds(),
 		Membership: MembershipName(n.GetStanding()), ReplicaBytes: n.GetReplicaBytes(),
 		CPUMicros: n.GetCpuMicrosPerSecond(), BytesWritten: n.GetWriteBytesPerSecond(),
-		BytesRead: n.GetReadBytesPerSecond(), metricsByPermission: d.MetricsByPermission,
+		BytesRead: n.GetReadBytesPerSecond(), metricsByPermission: d.GetMetricsByPermission(),
 		Dormancy: newDormancy(n.GetDormancy()), Unconfirmed: n.GetUnconfirmed(),
 		StoreKeyID: d.GetStoreKeyId(),
 	}

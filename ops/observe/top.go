@@ -74,7 +74,7 @@ type TopNode struct {
 	Leaders  int    `json:"leaders"`
 	Replicas int    `json:"replicas"`
 	Links    []Link `json:"links"`
-	// Host is nil if the node's release does not measure it.
+	// Host is nil if the node has not measured it.
 	*Host
 
 	pressure cpustat.Pressure

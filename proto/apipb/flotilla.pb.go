@@ -484,7 +484,7 @@ type CommitRequest struct {
 	// is required. The commit is then faster, and needs only the ranges of its keys and sessions. It
 	// is still applied at most once, and a failure is still final, but repeating a failed request
 	// may give another error.
-	// The client must handle REQUEST_ABORTED. Needs cluster version 11.
+	// The client must handle REQUEST_ABORTED.
 	SingleUseId   bool `protobuf:"varint,9,opt,name=single_use_id,json=singleUseId,proto3" json:"single_use_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -281,7 +281,7 @@ func TestUserKeysAreStrippedOfTheirPrefixOnly(t *testing.T) {
 	}
 }
 
-// Clients of the first release send a range ID and generation. The decoder skips them.
+// Clients of the first release send a range ID and generation. Their requests are refused.
 func TestARequestThatNamesARangeIsRefused(t *testing.T) {
 	want := Request{ID: 7, Verb: VerbGet, Key: []byte("\x20k"), Timestamp: 9}
 	plain := AppendRequest(nil, &want)

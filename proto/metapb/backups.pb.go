@@ -29,7 +29,7 @@ type BackupRecords struct {
 	Backups       []*BackupRecord        `protobuf:"bytes,1,rep,name=backups,proto3" json:"backups,omitempty"`
 	Restores      []*RestoreRecord       `protobuf:"bytes,2,rep,name=restores,proto3" json:"restores,omitempty"`
 	Restored      bool                   `protobuf:"varint,3,opt,name=restored,proto3" json:"restored,omitempty"` // a full restore has begun at some time; never cleared
-	Mode          *ModeRecord            `protobuf:"bytes,4,opt,name=mode,proto3" json:"mode,omitempty"`          // absent until the mode is first changed; needs cluster version 11
+	Mode          *ModeRecord            `protobuf:"bytes,4,opt,name=mode,proto3" json:"mode,omitempty"`          // absent until the mode is first changed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

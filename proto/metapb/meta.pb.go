@@ -1073,7 +1073,7 @@ func (x *AppliedState) GetMode() *RangeMode {
 	return nil
 }
 
-// RangeMode is a range's copy of the cluster's mode. It needs cluster version 11.
+// RangeMode is a range's copy of the cluster's mode.
 type RangeMode struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Epoch         uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"` // rises with each change
@@ -3133,8 +3133,7 @@ type KeyspaceSettings struct {
 	Loading     bool                   `protobuf:"varint,5,opt,name=loading,proto3" json:"loading,omitempty"`                                  // response only: a snapshot import is in progress
 	// The keyspace was deleted and has not been used since. In a request, marks it as deleted and
 	// clears its settings and alarm.
-	Removed bool `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
-	// These require cluster version 9, unless they are 0.
+	Removed         bool   `protobuf:"varint,6,opt,name=removed,proto3" json:"removed,omitempty"`
 	KeepRevisions   *int64 `protobuf:"varint,20,opt,name=keep_revisions,json=keepRevisions,proto3,oneof" json:"keep_revisions,omitempty"`         // history retention; 0: no compaction by count
 	MaxTxnOps       *int64 `protobuf:"varint,21,opt,name=max_txn_ops,json=maxTxnOps,proto3,oneof" json:"max_txn_ops,omitempty"`                   // 0: the nodes' --etcd-max-txn-ops
 	MaxRequestBytes *int64 `protobuf:"varint,22,opt,name=max_request_bytes,json=maxRequestBytes,proto3,oneof" json:"max_request_bytes,omitempty"` // 0: the nodes' --etcd-max-request-bytes

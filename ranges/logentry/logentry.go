@@ -25,7 +25,7 @@ import (
 // The first byte of an entry.
 const (
 	format         = 1
-	formatExpiring = 2 // needs version.Expiry
+	formatExpiring = 2
 )
 
 func knownFormat(data []byte) bool { return data[0] == format || data[0] == formatExpiring }
@@ -42,7 +42,7 @@ const (
 	MergeMark   Kind = 5 // body: see EncodeMergeMark
 	Barrier     Kind = 6 // changes no data; body: empty, EncodeComparison or EncodeCheckpoint
 	Absorb      Kind = 7 // body: see EncodeAbsorb
-	Mode        Kind = 8 // body: a metapb.RangeMode; needs version.Modes
+	Mode        Kind = 8 // body: a metapb.RangeMode
 )
 
 // IsBarrier reports whether an entry is a barrier. Group.stageAppend in multiraft explains their

@@ -14,15 +14,9 @@ import (
 // A node that only some peers can reach may indicate a network partition. However, the same symptom
 // appears on a healthy network for a few seconds after any node starts or resumes from a pause.
 
-// awakeFor returns how long a node has run without a pause, according to its local status. Older
-// releases report only their uptime.
+// awakeFor returns how long a node has run without a pause, according to its local status.
 func awakeFor(own *adminpb.StatusReply) time.Duration {
-	self := own.GetNodes()[0]
-	seconds := self.GetAwakeSeconds()
-	if seconds == 0 {
-		seconds = self.GetUptimeSeconds()
-	}
-	return time.Duration(seconds * float64(time.Second))
+	return time.Duration(own.GetNodes()[0].GetAwakeSeconds() * float64(time.Second))
 }
 
 // recentlyResumed returns the ID of a node that has just started or resumed from a pause, or 0 if

@@ -24,7 +24,7 @@ func statusOf(count uint64) *adminpb.StatusReply {
 			Node: &metapb.NodeDescriptor{
 				NodeId: id + 1, Address: fmt.Sprintf("10.0.0.%d:7001", id+1),
 			},
-			Live: true, UptimeSeconds: 60,
+			Live: true, UptimeSeconds: 60, AwakeSeconds: 60,
 		})
 	}
 	return r
@@ -80,8 +80,6 @@ func TestAResumingNodeIsNotReportedAsCutOff(t *testing.T) {
 		{"started", 1, 1, 3, 0, false, "is coming back: it has just started or resumed after a pause"},
 		{"resumed after a pause", long, 1, 3, 0, false,
 			"is coming back: it has just started or resumed after a pause"},
-		{"started, first release", 1, 0, 3, 0, false,
-			"is coming back: it has just started or resumed after a pause"},
 		{"another node restarted", long, long, 3, 1, false,
 			"is running, but not all nodes have heard from it yet: n1 has only just come back"},
 		{"the placement driver has moved", long, long, 3, 0, true,
@@ -90,8 +88,6 @@ func TestAResumingNodeIsNotReportedAsCutOff(t *testing.T) {
 			"is running and answers n3, but not all other nodes: is the network between them cut?"},
 		{"persistent, queried directly", long, long, 2, 0, false,
 			"is running but cannot reach all other nodes: is the network between them cut?"},
-		{"persistent, first release", long, 0, 3, 0, false,
-			"is running and answers n3, but not all other nodes: is the network between them cut?"},
 	} {
 		reply, own := statusOf(3), statusOf(2)
 		s := reply.Nodes[1]

@@ -24,8 +24,8 @@ import (
 //	lock     format(1) at(8) anchor(bytes) version (as written by AppendValue)
 //	record   format(1) at(8) outcome(1) others(uvarint count, then bytes each)
 //
-// A lock that is staged or has a TTL is in format 2, which needs version.ParallelCommits. It has
-// three more fields before the version: staged(1) ttl(uvarint) others.
+// A lock that is staged or has a TTL is in format 2. It has three more fields before the version:
+// staged(1) ttl(uvarint) others.
 //
 // Each has its own key space (LockSpace, RecordSpace), so readers of versions never see them, and
 // both move with their key when a range splits. Integers are big endian. The statistics count them

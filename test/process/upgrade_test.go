@@ -151,7 +151,7 @@ func TestANodeThatIsUpgradedBesideAnOlderOneChangesNothing(t *testing.T) {
 			if r.Code != 1 {
 				t.Errorf("exit code %d", r.Code)
 			}
-			wantWords(t, r.Stderr, "is unchanged", "running on n", "stop all nodes", "upgrade them to 0.7.0")
+			wantWords(t, r.Stderr, "is unchanged", "runs a release before 0.7.0", "stop all nodes", "upgrade them to 0.7.0")
 			if !maps.Equal(before, directoryContents(t, p.Data)) {
 				t.Error("the directory has changed")
 			}
@@ -161,22 +161,34 @@ func TestANodeThatIsUpgradedBesideAnOlderOneChangesNothing(t *testing.T) {
 	}
 }
 
-// A paused node of an older release would refuse the upgraded one when it resumes.
+// An older node may be paused, or end the handshake because of its TLS settings.
 func TestAnUpgradeWaitsForAnOlderNodeThatDoesNotAnswer(t *testing.T) {
 	long(t)
+	t.Run("paused", func(t *testing.T) { upgradeWaits(t, func(net.Listener) {}) })
+	t.Run("hangs up", func(t *testing.T) {
+		upgradeWaits(t, func(ln net.Listener) {
+			for conn, err := ln.Accept(); err == nil; conn, err = ln.Accept() {
+				_ = conn.Close()
+			}
+		})
+	})
+}
+
+func upgradeWaits(t *testing.T, serve func(net.Listener)) {
 	c := releasedCluster(t, fifthRelease+"/killed")
 	c.KillOnCleanup()
 	p := c.Nodes[0]
 	before := directoryContents(t, p.Data)
-	paused, err := net.Listen("tcp", c.Nodes[1].Listen)
+	peer, err := net.Listen("tcp", c.Nodes[1].Listen)
 	noError(t, err)
-	defer paused.Close()
+	defer peer.Close()
+	go serve(peer)
 	p.Start()
 	p.AwaitLog("accepts connections but does not answer", time.Minute)
 	if !maps.Equal(before, directoryContents(t, p.Data)) {
 		t.Error("the directory has changed")
 	}
-	noError(t, paused.Close())
+	noError(t, peer.Close())
 	c.Nodes[1].Start()
 	c.Nodes[2].Start()
 	c.AwaitHealthy(90 * time.Second)

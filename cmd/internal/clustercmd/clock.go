@@ -68,8 +68,6 @@ func syncClock(ctx context.Context, a *cli.App, c *client.Client, run stepFunc) 
 	switch {
 	case err != nil:
 		return err
-	case r == nil:
-		return errors.New("the node runs a release that cannot step the cluster time: upgrade all nodes")
 	case step <= 0:
 		late, err := clockstep.Forget(ctx, c, a.Timeout)
 		if err != nil {

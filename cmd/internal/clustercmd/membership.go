@@ -139,21 +139,6 @@ func (w *membershipChange) selected(all []health.Progress) []health.Progress {
 	return selected
 }
 
-// allDone reports whether every node is done. It ignores reports from a newly started placement
-// driver, which does not yet know which ranges each node leads.
-func (w *membershipChange) allDone(
-	ctx context.Context, c *client.Client, all []health.Progress,
-) (bool, error) {
-	if slices.ContainsFunc(all, func(p health.Progress) bool { return !p.Done() }) {
-		return false, nil
-	}
-	r, err := ops.Call(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
-	if errors.Is(err, client.ErrUnavailable) && ctx.Err() == nil {
-		return false, nil
-	}
-	return err == nil && !r.GetCollecting() && len(r.GetNodes()) > 0, err
-}
-
 // wait polls until all nodes are done or stuck.
 func (w *membershipChange) wait(
 	ctx context.Context, c *client.Client, keepAlive func(),
@@ -168,8 +153,8 @@ func (w *membershipChange) wait(
 			return false, err
 		}
 		show.draw(selected)
-		if over, err := w.allDone(ctx, c, selected); err != nil || over {
-			return over, err
+		if !slices.ContainsFunc(selected, func(p health.Progress) bool { return !p.Done() }) {
+			return true, nil
 		}
 		return false, w.stuck(selected, time.Now())
 	})

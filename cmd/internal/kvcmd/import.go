@@ -72,8 +72,9 @@ prints the records instead of writing them, showing tabs in the data as ␉ and 
          "expires":"2030-01-31T12:00:00Z" expires at that time
 
 Output of kv export is recognized by its sorted keys and read byte for byte. If such a file also
-looks like spreadsheet output, nothing is written until you choose with a flag. Scripts should
-always specify the format: --format tsv keeps every byte, including a trailing carriage return.
+looks like spreadsheet output or like text that is not UTF-8, nothing is written until you choose
+with a flag. Scripts should always specify the format:
+--format tsv keeps every byte, including a trailing carriage return.
 
 Truncated exports are rejected. An export made with --checksum must match its checksum. Any other
 file with sorted keys should end with a newline. If it does not, it is rejected when its size is a

@@ -321,7 +321,7 @@ func TestHealthWaitsForAllNodeReports(t *testing.T) {
 	t.Parallel()
 	f, s := threeNodes(t)
 	s.want(cli.ExitOK, "", "health")
-	f.collecting = true // nodes running the first release report nothing but this flag
+	f.collecting = true
 	if _, _, errOut := s.run("", "health"); !strings.Contains(errOut, "is still collecting node reports") {
 		t.Errorf("health: %s", errOut)
 	}
