@@ -7,38 +7,16 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// Nodes running the first Flotilla release report the conflicting value but not its key. The client
-// includes a key in the error only if it is unambiguous.
+// A node numbers the failed comparison only in a batch of several writes.
 func TestConflictWithoutAKeyIsNotMisattributed(t *testing.T) {
 	t.Parallel()
-	a, b, c := []byte("a"), []byte("b"), []byte("c")
+	writes := []Op{PutOp([]byte("a"), nil, IfVersion(3)), PutOp([]byte("b"), nil, IfAbsent())}
 	there := kv.Response{Code: kv.CodeConflict, Found: true, Value: []byte("v"), Timestamp: 9}
-	for _, x := range []struct {
-		name   string
-		writes []Op
-		key    string // empty if unknown
-		found  kv.Response
-	}{
-		{"one comparison", []Op{PutOp(a, nil), PutOp(b, nil, IfVersion(3)), PutOp(c, nil)}, "b", there},
-		{"only one of two could have failed", []Op{
-			PutOp(a, nil, IfValue([]byte("v"))), PutOp(b, nil, IfAbsent()),
-		}, "b", there},
-		{"either could have failed", []Op{PutOp(a, nil, IfVersion(3)), PutOp(b, nil, IfAbsent())}, "", there},
-		{"key not found", []Op{PutOp(a, nil, IfAbsent()), DeleteOp(b, IfExists())}, "b",
-			kv.Response{Code: kv.CodeConflict}},
-	} {
-		err := atomicFailure("atomic batch", x.writes, &x.found, nil)
-		conflict, ok := errors.AsType[*ConflictError](err)
-		if !ok || string(conflict.Key) != x.key {
-			t.Errorf("%s: %v, want key %q", x.name, err, x.key)
-			continue
-		}
-		want := Version(x.found.Timestamp)
-		if x.key == "" {
-			want = 0
-		}
-		if conflict.Version != want || (conflict.Key == nil) != (x.key == "") {
-			t.Errorf("%s: %+v, want version %d", x.name, conflict, want)
+	for n, want := range map[int]ConflictError{1: {Key: []byte("a"), Version: 9}, 2: {}} {
+		err := atomicFailure("atomic batch", writes[:n], &there, nil)
+		got, ok := errors.AsType[*ConflictError](err)
+		if !ok || string(got.Key) != string(want.Key) || got.Version != want.Version {
+			t.Errorf("%d writes: got %+v, want %+v", n, got, want)
 		}
 	}
 }

@@ -207,8 +207,10 @@ func atomicFailure(verb string, writes []Op, r *kv.Response, cause error) error 
 		return failure(verb, writes[n-1].op.Key, r, cause)
 	}
 	switch r.Code {
-	case kv.CodeConflict: // a version without its key could make the caller overwrite data
-		return &ConflictError{Verb: verb, Detail: "a comparison failed"}
+	case kv.CodeConflict:
+		if len(writes) > 1 { // a version with the wrong key could make the caller overwrite data
+			return &ConflictError{Verb: verb, Detail: "a comparison failed"}
+		}
 	case kv.CodeCrossRange, kv.CodeInvalid, kv.CodeTooLarge:
 		return failure(verb, nil, r, cause)
 	}

@@ -86,10 +86,9 @@ func (w *membershipChange) run(ctx context.Context, args []string) (err error) {
 		if last, err = w.begin(ctx, c); err != nil || w.noWait {
 			return err
 		}
-		if over, err := w.allDone(ctx, c, last); err != nil || over {
-			return err
+		if !allDone(last) {
+			last, err = w.wait(ctx, c, keepAlive)
 		}
-		last, err = w.wait(ctx, c, keepAlive)
 		return err
 	})
 	if ctx.Err() != nil && len(last) > 0 {
@@ -139,6 +138,10 @@ func (w *membershipChange) selected(all []health.Progress) []health.Progress {
 	return selected
 }
 
+func allDone(all []health.Progress) bool {
+	return !slices.ContainsFunc(all, func(p health.Progress) bool { return !p.Done() })
+}
+
 // wait polls until all nodes are done or stuck.
 func (w *membershipChange) wait(
 	ctx context.Context, c *client.Client, keepAlive func(),
@@ -153,7 +156,7 @@ func (w *membershipChange) wait(
 			return false, err
 		}
 		show.draw(selected)
-		if !slices.ContainsFunc(selected, func(p health.Progress) bool { return !p.Done() }) {
+		if allDone(selected) {
 			return true, nil
 		}
 		return false, w.stuck(selected, time.Now())

@@ -154,9 +154,9 @@ func TestDrainIgnoresNewDriver(t *testing.T) {
 		case 3: // no placement driver
 			f.nodes = nil
 		case 4: // a new driver, which does not know what n2 leads
-			f.nodes, f.collecting, n.LeadersLeft = all, true, 0
+			f.nodes, n.Unknown, n.LeadersLeft = all, true, 0
 		case 6:
-			f.collecting, n.LeadersLeft = false, 4
+			n.Unknown, n.LeadersLeft = false, 4
 		case 8:
 			n.LeadersLeft = 0
 		}
