@@ -11,9 +11,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
+	"github.com/flotilla-kv/flotilla/internal/refusal"
 	"github.com/flotilla-kv/flotilla/proto/repairpb"
 	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 	"github.com/flotilla-kv/flotilla/server/internal/connlimit"
@@ -39,7 +38,7 @@ func (s *Server) awaitRepair(
 	describe("asking the placement driver")
 
 	srv := s.auth.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
-		return status.Error(codes.Unavailable, *problem.Load())
+		return refusal.NoStore.Errorf("%s", *problem.Load())
 	}))
 	repairpb.RegisterRepairServer(srv, repair.Waiting{Self: self})
 	stop, err := s.serveTemporarily(srv)

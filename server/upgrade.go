@@ -51,7 +51,7 @@ func checkUpgrade(ctx context.Context, cfg Config) error {
 	defer func() { _ = s.auth.Close() }() // only denied calls were audited
 	// Nodes that are upgraded together must not wait for each other.
 	stop, err := s.serveTemporarily(s.auth.NewServer(grpc.UnknownServiceHandler(
-		func(any, grpc.ServerStream) error { return refusal.Upgrading.Errorf("starting") })))
+		func(any, grpc.ServerStream) error { return refusal.NoStore.Errorf("starting") })))
 	if err != nil {
 		return err
 	}
@@ -88,7 +88,7 @@ func (s *Server) checkReleases(
 		if len(silent) == 0 {
 			break
 		}
-		s.notice.print("waiting: a member that last ran a release before 0.7.0 accepts connections but does not answer; stop or upgrade it, or correct --certs: " + strings.Join(silent, ", "))
+		s.notice.print("waiting: a member that last ran a release before 0.7.0 accepts connections but does not answer; stop or upgrade it, correct --certs, or close a proxy's port for it: " + strings.Join(silent, ", "))
 	}
 	return ctx.Err()
 }
@@ -113,7 +113,7 @@ func (s *Server) checkRelease(ctx context.Context, cluster uint64, m *metapb.Nod
 		}
 	}
 	switch refusal.Of(err) {
-	case refusal.Upgrading, refusal.NotJoined, refusal.OtherCluster:
+	case refusal.NoStore, refusal.NotJoined, refusal.OtherCluster:
 		return nil
 	}
 	if err != nil && isOld(m.GetNewestVersion()) &&

@@ -154,7 +154,7 @@ func nodeAlerts() []alert {
 		{"ReplicaLimitExceeded", warning, "15m",
 			`max by (job, instance) (flotilla_alarm{name="replica_limit"})`,
 			"{{instance}} uses more ranges than --max-loaded-replicas allows in memory.",
-			"`flotilla status` gives the cause. Raise `--max-loaded-replicas`, add memory or nodes, or finish an upgrade with `flotilla upgrade finalize`.",
+			"`flotilla status` gives the cause. Raise `--max-loaded-replicas`, or add memory or nodes.",
 			"sizing.md#many-ranges"},
 		{"NodeWarning", warning, "15m",
 			`max by (job, instance, name) (flotilla_alarm{severity="warning", name!~"slow_disk|cpu_starved|cpu_throttled|certificate_expiring|replica_limit"})`,

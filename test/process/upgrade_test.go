@@ -193,3 +193,16 @@ func upgradeWaits(t *testing.T, serve func(net.Listener)) {
 	c.Nodes[2].Start()
 	c.AwaitHealthy(90 * time.Second)
 }
+
+// The damaged node needs the others for its repair, so they must not wait for it.
+func TestAFullStopUpgradeProceedsWhileANodeWaitsForItsRepair(t *testing.T) {
+	long(t)
+	c := releasedCluster(t, sixthRelease+"/stopped")
+	c.KillOnCleanup()
+	corruptFile(c.Nodes[0], "engine/MANIFEST-*")
+	c.Nodes[0].Start()
+	c.Nodes[0].AwaitLog("asking the cluster to replace this node", time.Minute)
+	c.Nodes[1].Start()
+	c.Nodes[2].Start()
+	c.eventually("kv", "get", "counter")
+}
