@@ -40,9 +40,8 @@ func TestTypeScriptUnit(t *testing.T) {
 	if err != nil || len(files) == 0 {
 		t.Fatal("no tests found:", err)
 	}
-	// The tests mostly wait, but on two cores Node.js would run one file at a time.
 	args := map[string][]string{
-		"node": {"--test", "--test-concurrency=3"}, "deno": {"test", "-A", "--no-check"}, "bun": {"test"},
+		"node": {"--test"}, "deno": {"test", "-A", "--no-check"}, "bun": {"test"},
 	}[filepath.Base(*jsRuntime)]
 	cmd := exec.CommandContext(t.Context(), *jsRuntime, append(args, files...)...)
 	bin := filepath.Dir(testcluster.Binary(t, "flotilla"))

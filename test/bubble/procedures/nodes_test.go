@@ -51,8 +51,8 @@ func TestAFinalizedUpgradeSurvivesTheLossOfTheQuorum(t *testing.T) {
 		for _, n := range c.Nodes { // alone, a node knows only the version on its disk
 			n.Launch()
 			time.Sleep(5 * time.Second)
-			want := fmt.Sprintf("(cluster version %d)", nextVersion)
-			if status := c.output("status", "--certs", n.Certs); !strings.Contains(status, want) {
+			want := fmt.Sprintf(`"cluster_version":%d`, nextVersion)
+			if status := c.output("status", "-o", "json", "--certs", n.Certs); !strings.Contains(status, want) {
 				w.t.Errorf("want %q in the status of %s:\n%s", want, n.IP(), status)
 			}
 			n.Kill()
