@@ -1438,14 +1438,21 @@ func (x *Event) GetDeleted() bool {
 	return false
 }
 
+// DeleteRangeRequest selects either a whole prefix, or the keys between two sides. Each side is a bound
+// or is named as open, so that an empty variable cannot widen the deletion.
 type DeleteRangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Span  *Span                  `protobuf:"bytes,1,opt,name=span,proto3" json:"span,omitempty"`
+	// With a prefix, the bounds must begin with it.
+	Span *Span `protobuf:"bytes,1,opt,name=span,proto3" json:"span,omitempty"`
 	// Must be set instead of span to delete every key.
 	All bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
 	// Spares the keys that were written after this version, which makes the call safe to send again.
 	// Take it from a Read of the same span. 0 means the present.
-	Snapshot      uint64 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	Snapshot uint64 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	// Must be set instead of the span's start to delete from the first key, or the prefix's first.
+	FromStart bool `protobuf:"varint,4,opt,name=from_start,json=fromStart,proto3" json:"from_start,omitempty"`
+	// Must be set instead of the span's end to delete through the last key, or the prefix's last.
+	ToEnd         bool `protobuf:"varint,5,opt,name=to_end,json=toEnd,proto3" json:"to_end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1499,6 +1506,20 @@ func (x *DeleteRangeRequest) GetSnapshot() uint64 {
 		return x.Snapshot
 	}
 	return 0
+}
+
+func (x *DeleteRangeRequest) GetFromStart() bool {
+	if x != nil {
+		return x.FromStart
+	}
+	return false
+}
+
+func (x *DeleteRangeRequest) GetToEnd() bool {
+	if x != nil {
+		return x.ToEnd
+	}
+	return false
 }
 
 type DeleteRangeResponse struct {
@@ -1942,11 +1963,14 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x1d\n" +
 	"\n" +
 	"expires_ms\x18\x04 \x01(\x04R\texpiresMs\x12\x18\n" +
-	"\adeleted\x18\x05 \x01(\bR\adeleted\"i\n" +
+	"\adeleted\x18\x05 \x01(\bR\adeleted\"\x9f\x01\n" +
 	"\x12DeleteRangeRequest\x12%\n" +
 	"\x04span\x18\x01 \x01(\v2\x11.flotilla.v1.SpanR\x04span\x12\x10\n" +
 	"\x03all\x18\x02 \x01(\bR\x03all\x12\x1a\n" +
-	"\bsnapshot\x18\x03 \x01(\x04R\bsnapshot\"K\n" +
+	"\bsnapshot\x18\x03 \x01(\x04R\bsnapshot\x12\x1d\n" +
+	"\n" +
+	"from_start\x18\x04 \x01(\bR\tfromStart\x12\x15\n" +
+	"\x06to_end\x18\x05 \x01(\bR\x05toEnd\"K\n" +
 	"\x13DeleteRangeResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\"A\n" +
