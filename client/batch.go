@@ -16,6 +16,8 @@ import (
 type Op struct {
 	read kv.Verb // the read verb; 0 for a write
 	op   kv.Op
+
+	replacesLock bool // see DeleteLockOp
 }
 
 // GetOp returns an operation that reads a key. It is valid in a Batch and in either branch of an
@@ -85,6 +87,9 @@ func (o *Op) request() (kv.Request, error) {
 		r.Verb = kv.VerbDelete
 	default:
 		r.Verb, r.Flags = kv.VerbPut, kv.FlagBlind
+	}
+	if !o.replacesLock {
+		spareLock(&r)
 	}
 	if !o.op.Delete {
 		r.Value = bytes.Clone(o.op.Value)
@@ -189,6 +194,7 @@ func (c *Client) Atomic(ctx context.Context, writes []Op) (Version, error) {
 		}
 		op := w.op
 		op.Key, op.Value, op.Expected = k, bytes.Clone(op.Value), bytes.Clone(op.Expected)
+		op.SparesLock = kv.IsLockKey(k)
 		request.Ops = append(request.Ops, op)
 	}
 	if err := fits(verb, writes[0].op.Key, &request); err != nil {

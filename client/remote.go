@@ -182,8 +182,8 @@ func (c *txnRunner) Sessions(tx *Tx, ids []SessionID) (map[SessionID]*Session, e
 			for i, id := range group {
 				span := sessionSpan(id)
 				scans[i] = kv.Request{
-					Verb: kv.VerbScan, Flags: kv.FlagKeysOnly, Key: span.Key, End: span.End,
-					Timestamp: at, Limit: firstSessionRows,
+					Verb: kv.VerbScan, Key: span.Key, End: span.End, Timestamp: at,
+					Limit: firstSessionRows,
 				}
 			}
 			pages, _ = c.env.DoAll(tx.ctx, scans) // scanSession reports a failure

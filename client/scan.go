@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -18,6 +19,9 @@ type KeyValue struct {
 	Value   []byte // nil with KeysOnly
 	Version Version
 	Expires time.Time // when the key expires; zero if it does not
+	// Attached is set if the key is attached to a session. It is false for a value that a client of
+	// the previous release has written, or that is older than "flotilla upgrade finalize".
+	Attached bool
 }
 
 // scan holds the options and the remaining span of a scan.
@@ -34,6 +38,9 @@ type scan struct {
 	// which may still read any key.
 	held     kv.Check
 	spanOnly bool // see HoldOnlySpan
+
+	withLocks bool // the keys of locks are not omitted
+	spare     int  // the rows to request beyond the limit, in place of omitted ones
 
 	pageTimeout time.Duration // 0 if only the context's deadline applies
 	snapshot    *Version      // if not nil, receives the snapshot's version
@@ -63,7 +70,8 @@ func (k *block) clone(b []byte, size int) []byte {
 const touchEvery = 2 * time.Second
 
 // Scan iterates over the keys in [start, end) in order. All rows come from one snapshot, regardless
-// of concurrent writes and range changes. An empty start or end leaves that side unbounded.
+// of concurrent writes and range changes. An empty start or end leaves that side unbounded. The
+// keys of locks and elections (package recipes) are omitted.
 //
 //	for row, err := range c.Scan(ctx, start, end, client.WithLimit(10)) {
 //		if err != nil {
@@ -88,7 +96,7 @@ func (c *Client) Scan(
 			yield(KeyValue{}, err)
 			return
 		}
-		s := scan{lo: lo, hi: hi, held: kv.Check{Key: lo, End: hi}}
+		s := scan{lo: lo, hi: hi, held: kv.Check{Key: lo, End: hi}, withLocks: kv.WithinLock(lo, hi)}
 		for _, o := range opts {
 			o.applyScan(&s)
 		}
@@ -121,11 +129,18 @@ func (s *scan) page(ctx context.Context, env plumbing.Env) (kv.Response, error) 
 		ctx, cancel = env.WithTimeout(ctx, s.pageTimeout)
 		defer cancel()
 	}
-	r, cause := env.Do(ctx, s.request())
+	request := s.request()
+	r, cause := env.Do(ctx, request)
+	// A first page that reaches the limit is read at its own range's timestamp, which is not valid
+	// for other ranges. The scan must not continue after it.
+	for s.widen(request, &r) && s.at == 0 {
+		request = s.request()
+		r, cause = env.Do(ctx, request)
+	}
 	if r.Code == kv.CodeBelowThreshold && s.readTime.stale > 0 && s.count == 0 {
 		// Newer data also satisfies the staleness bound.
 		s.at, s.flags, s.readTime = 0, s.flags&^kv.FlagAnyCopy, readTime{}
-		r, cause = env.Do(ctx, s.request())
+		return s.page(ctx, env)
 	}
 	return r, cause
 }
@@ -134,7 +149,7 @@ func (s *scan) page(ctx context.Context, env plumbing.Env) (kv.Response, error) 
 func (c *Client) consume(
 	ctx context.Context, s *scan, r *kv.Response, yield func(KeyValue, error) bool,
 ) (more bool, err error) {
-	if r.More && (s.limit == 0 || s.count+len(r.Rows) < s.limit) {
+	if r.More && (s.limit == 0 || s.spare > 0 || s.count+len(r.Rows) < s.limit) {
 		ctx, cancel := context.WithCancel(ctx)
 		ended := make(chan struct{})
 		touch := &kv.Request{
@@ -176,8 +191,8 @@ func (s *scan) request() *kv.Request {
 	r := &kv.Request{
 		Verb: kv.VerbScan, Key: s.lo, End: s.hi, Flags: s.flags, Timestamp: s.at, Ahead: s.ahead,
 	}
-	if left := s.limit - s.count; s.limit > 0 && left <= kv.MaxScanLimit {
-		r.Limit = uint32(left)
+	if left := s.limit - s.count; s.limit > 0 && left <= kv.MaxScanLimit-s.spare {
+		r.Limit = uint32(left + s.spare)
 	}
 	if s.wanted > 0 {
 		r.SetPageBytes(s.wanted)
@@ -202,6 +217,9 @@ func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool
 	}
 	for i := range r.Rows {
 		row := &r.Rows[i]
+		if s.hides(row) {
+			continue
+		}
 		key, ok := kv.StripUserKey(row.Key)
 		if !ok {
 			return false, &Error{
@@ -211,7 +229,7 @@ func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool
 		}
 		out := KeyValue{
 			Key: keys.clone(key, keyBlockBytes), Version: Version(row.Version),
-			Expires: kv.ExpiryTime(row.Expiry),
+			Expires: kv.ExpiryTime(row.Expiry), Attached: row.Marks&rows.MarkSession != 0,
 		}
 		if s.flags&kv.FlagKeysOnly == 0 {
 			out.Value = values.clone(row.Value, valueBlockBytes)

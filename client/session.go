@@ -69,6 +69,7 @@ type Session struct {
 	mu    sync.Mutex
 	until time.Time // the session cannot expire before this time
 	err   error     // why the session ended
+	loss  error     // err, unless this process has ended the session
 	keys  map[string]struct{}
 	// claimed counts the keys that uncommitted transactions are attaching.
 	claimed    int
@@ -218,9 +219,9 @@ func (s *Session) run(ctx context.Context) {
 		case <-ctx.Done():
 			pause.Stop()
 			if s.c.ctx.Err() != nil {
-				s.ended(closedHere())
+				s.stopped(closedHere())
 			}
-			s.ended(endedHere())
+			s.stopped(endedHere())
 			return
 		case <-pause.C:
 		}
@@ -251,11 +252,27 @@ func closedHere() error {
 	return &Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: "the client was closed; attached keys are deleted when the TTL expires"}
 }
 
-func (s *Session) ended(err error) {
+// ended records that the session was lost.
+func (s *Session) ended(err error) { s.finish(err, err) }
+
+// stopped records that this process has ended the session, which may have expired before.
+func (s *Session) stopped(err error) { s.finish(err, internalSession{s}.Lost()) }
+
+// Lost is like Err, but returns nil if this process has ended the session while it was alive.
+func (s internalSession) Lost() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.err == nil && !time.Now().Before(s.until) {
+		return s.lost()
+	}
+	return s.loss
+}
+
+func (s *Session) finish(err, loss error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.err == nil {
-		s.err = err
+		s.err, s.loss = err, loss
 		s.dependents.closeAll() // first, so that a lock is never done later than its session
 		close(s.done)
 	}
@@ -275,7 +292,7 @@ func (s internalSession) EndAndReport(
 	ctx context.Context, gone func() map[string]uint64,
 ) (plumbing.EndedSession, error) {
 	s.stop()
-	s.ended(endedHere())
+	s.stopped(endedHere())
 	ended, err := s.c.txns.endSession(ctx, s.id, gone)
 	if err != nil {
 		return ended, err
@@ -462,7 +479,8 @@ func (c claims) release() {
 }
 
 // Detach detaches a key from a session, so that it remains when the session ends. Also call it when
-// you delete an attached key, or the key still counts towards [MaxSessionKeys].
+// you delete an attached key, or the key still counts towards [MaxSessionKeys]. Unless the
+// transaction writes the key, Detach may write its value again, which gives it a new version.
 func (tx *Tx) Detach(s *Session, key []byte) {
 	k, err := internalKey("detach", key)
 	if err != nil {

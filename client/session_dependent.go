@@ -86,7 +86,7 @@ func (s *Session) deleteDependents(ctx context.Context, deleted [][]byte) error 
 		delete(s.dependents.keys, string(key))
 	}
 	for key := range s.dependents.keys {
-		ops = append(ops, DeleteOp([]byte(key)))
+		ops = append(ops, internalFuncs{}.DeleteLockOp([]byte(key)))
 	}
 	s.mu.Unlock()
 	if len(ops) == 0 {

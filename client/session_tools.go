@@ -6,18 +6,21 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// KeepAttached makes a transaction that overwrites a user key keep the key attached to a session,
-// which may belong to another client. version is the key's version in the transaction's snapshot.
-// It does nothing if that version is not attached to the session.
+// PutAttached is like Tx.Put, but keeps the key attached to a session, which may belong to another
+// client. version is the key's version in the transaction's snapshot. It is a plain put if that
+// version is not attached to the session.
 //
 // An attachment applies only while its row has the key's version, so the row is rewritten with the
 // key. Both session rows enter the read set, so the transaction cannot undo a concurrent detachment
 // or the end of the session.
-func (internalFuncs) KeepAttached(tx *Tx, id SessionID, key []byte, version Version) error {
-	row := kv.AttachedKey(uint64(id), kv.UserKey(nil, key))
+func (internalFuncs) PutAttached(tx *Tx, id SessionID, key, value []byte, version Version) error {
+	tx.Put(key, value)
+	k := kv.UserKey(nil, key)
+	row := kv.AttachedKey(uint64(id), k)
 	attached, err := Reader{tx, true}.get(nil, row)
 	if isNotFound(err) || err == nil && attached.Version != version {
 		return nil
@@ -30,6 +33,7 @@ func (internalFuncs) KeepAttached(tx *Tx, id SessionID, key []byte, version Vers
 		return err
 	}
 	tx.set(kv.Op{Key: row, Value: []byte{}}, nil)
+	tx.set(kv.Op{Key: k, Value: tx.own(value), Marks: rows.MarkSession}, nil)
 	return nil
 }
 

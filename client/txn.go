@@ -111,6 +111,9 @@ func (c *txnRunner) newTx(ctx context.Context, retry *retryState) *Tx {
 // commit ends an attempt whose function has returned a result, and reports whether to retry.
 func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 	c, ctx, began := tx.c, tx.ctx, tx.began
+	if result == nil {
+		result = tx.unmarkDetached()
+	}
 	t := tx.end(result)
 	function := c.env.Now() - began
 	if tx.collected.Load() && t != nil {
@@ -215,6 +218,8 @@ type Tx struct {
 	// sessionsSeen has the timestamps of noteSession, and validateFrom the lowest that was used.
 	sessionsSeen map[SessionID]hlc.Timestamp
 	validateFrom hlc.Timestamp
+
+	lockAccess lockAccess
 
 	attached attachments
 	holders  map[string]*Session // the session that each key is being attached to
@@ -433,6 +438,7 @@ func (tx *Tx) end(err error) *core.Commit {
 		if tx.reads[k] != nil && !canary.On(canary.TxnLostUpdate) {
 			op.Expect, op.ExpectedVersion = kv.ExpectUnchanged, tx.at
 		}
+		tx.mark(&op)
 		t.Writes = append(t.Writes, op)
 		return true
 	})

@@ -17,7 +17,7 @@ func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, 
 			yield(KeyValue{}, err)
 			return
 		}
-		s := scan{lo: lo, hi: hi}
+		s := scan{lo: lo, hi: hi, withLocks: kv.WithinLock(lo, hi)}
 		for _, o := range opts {
 			o.applyScan(&s)
 		}

@@ -146,9 +146,11 @@ func (c *Client) AddWith(
 	if err != nil {
 		return 0, err
 	}
-	r, cause := c.do(ctx, &kv.Request{
+	request := &kv.Request{
 		Verb: kv.VerbAdd, Key: k, Value: strconv.AppendInt(nil, delta, 10), Lifetime: lifetime,
-	}, nil)
+	}
+	spareLock(request)
+	r, cause := c.do(ctx, request, nil)
 	if r.Code != kv.CodeOK {
 		return 0, failure(verb, key, &r, cause)
 	}
@@ -168,6 +170,7 @@ func (c *Client) write(
 		return 0, err
 	}
 	request.Key = k
+	spareLock(request)
 	if err := fits(verb, key, request); err != nil {
 		return 0, err
 	}

@@ -61,6 +61,7 @@ func (rd *read) export(it *mvcc.Iterator) *kv.Response {
 		Start: rd.start, End: rd.end, Timestamp: rd.ts,
 		Versions: rd.exportsVersions(), After: req.ExportAfter(),
 		KeysOnly: req.Flags&kv.FlagKeysOnly != 0, MaxBytes: req.ExportBytes(),
+		Marks: req.HasMarks(),
 	}
 	o.StartVersion, _ = kv.ParseExportCursor(req.Expected)
 	o.MaxBytes = rd.r.table.cfg.piece(o.MaxBytes)

@@ -40,24 +40,21 @@ func newVerbs() []verb {
 	verbs[kv.VerbPut] = verb{
 		check: checkPut, submit: (*Replica).submitPut, frees: never,
 		fill: func(w *write, req *kv.Request) {
-			w.add(op{
-				key: req.Key, value: req.Value, identity: req.Identity, lifetime: req.Lifetime,
-			})
+			w.addKey(req, op{value: req.Value, lifetime: req.Lifetime})
 		},
 	}
 	verbs[kv.VerbDelete] = verb{
 		check: checkKey, submit: (*Replica).submitWrite, frees: always,
 		fill: func(w *write, req *kv.Request) {
-			w.add(op{key: req.Key, tombstone: true, identity: req.Identity})
+			w.addKey(req, op{tombstone: true})
 		},
 	}
 	verbs[kv.VerbCompareAndSwap] = verb{
 		check: checkCompareAndSwap, submit: (*Replica).submitWrite, frees: deletesIfEqual,
 		fill: func(w *write, req *kv.Request) {
-			w.add(op{
-				key: req.Key, value: req.Value, identity: req.Identity,
-				tombstone: deletesIfEqual(req), expect: req.Expect, expected: req.Expected,
-				expectedVersion: req.ExpectedVersion, lifetime: req.Lifetime,
+			w.addKey(req, op{
+				value: req.Value, tombstone: deletesIfEqual(req), expect: req.Expect,
+				expected: req.Expected, expectedVersion: req.ExpectedVersion, lifetime: req.Lifetime,
 			})
 		},
 	}

@@ -270,7 +270,7 @@ func addChange(resp *kv.Response, c *mvcc.Change) {
 		resp.MarkDeleted(len(resp.Rows))
 	}
 	resp.Rows = append(resp.Rows, kv.KeyValue{
-		Key: c.Key, Value: c.Value, Version: c.Timestamp, Expiry: c.Expiry,
+		Key: c.Key, Value: c.Value, Version: c.Timestamp, Expiry: c.Expiry, Marks: c.Marks,
 	})
 }
 

@@ -44,9 +44,7 @@ func checkAdd(t *Table, req *kv.Request) *kv.Response {
 }
 
 func fillAdd(w *write, req *kv.Request) {
-	w.add(op{
-		key: req.Key, value: req.Value, identity: req.Identity, lifetime: req.Lifetime, adds: true,
-	})
+	w.addKey(req, op{value: req.Value, lifetime: req.Lifetime, adds: true})
 }
 
 // newValue returns the value that the op writes.

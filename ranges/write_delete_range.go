@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
 )
@@ -13,7 +14,7 @@ import (
 // deleteRange is one page of a range deletion. It latches the span, reads it off the Raft worker,
 // and writes a tombstone for each key whose newest version is a value at or below the client's
 // snapshot timestamp. Keys that an earlier attempt of the same request deleted are included in the
-// count.
+// count. It skips the keys of a lock that has a holder, and counts no key of a lock.
 type deleteRange struct {
 	pendingWrite
 	term ids.Term
@@ -28,6 +29,8 @@ type newestKey struct {
 // deletePage is the result of reading one page.
 type deletePage struct {
 	keys    []newestKey
+	tickets []newestKey // the ticket keys of locks; see addFreeLocks
+	hidden  uint32      // how many of them are in keys
 	already uint32
 	resume  []byte // nil at the end of the span
 }
@@ -120,7 +123,9 @@ func (d *deleteRange) readPage() (p deletePage, err error) {
 	if err != nil {
 		return p, fmt.Errorf("read span: %w", err)
 	}
-	err = p.fill(it, d.req)
+	if err = p.fill(it, d.req); err == nil {
+		err = p.addFreeLocks(it, d.req, end)
+	}
 	d.req.Trace.AddDeletedKeys(it.Deleted())
 	if closeErr := it.Close(); err == nil {
 		err = closeErr
@@ -143,12 +148,17 @@ func (p *deletePage) fill(it *mvcc.Iterator, req *kv.Request) error {
 	}
 	size, visits := 0, 0
 	return it.EachNewest(nil, nil, req.Timestamp, func(key, _ []byte, n mvcc.Newest) bool {
-		if len(p.keys) >= limit || visits >= deleteRangeVisits || size >= maxPayloadBytes {
+		if len(p.keys)+len(p.tickets) >= limit || visits >= deleteRangeVisits || size >= maxPayloadBytes {
 			p.resume = bytes.Clone(key)
 			return false
 		}
 		visits++
 		switch {
+		case n.Marks.OfLock():
+			if !n.Tombstone && n.Timestamp <= req.Timestamp && kv.IsTicketKey(key) {
+				p.tickets = append(p.tickets, newestKey{key: bytes.Clone(key), newest: n})
+				size += len(key) + 32
+			}
 		case n.Tombstone:
 			if n.Identity.Client == req.Identity.Client &&
 				n.Identity.Sequence == req.Identity.Sequence {
@@ -188,7 +198,7 @@ func (d *deleteRange) write(p deletePage, err error) {
 	}
 	w.resp = kv.Response{
 		Timestamp: ts,
-		Count:     p.already + uint32(len(p.keys)),
+		Count:     p.already + uint32(len(p.keys)) - p.hidden,
 		More:      p.resume != nil,
 		ResumeKey: p.resume,
 	}
@@ -204,6 +214,7 @@ func (d *deleteRange) write(p deletePage, err error) {
 	}
 	for _, k := range p.keys {
 		v := mvcc.Version{Timestamp: ts, Tombstone: true, Identity: w.req.Identity}
+		v.Marks = k.newest.Marks & rows.MarkLock
 		if err := r.stageVersion(w, string(k.key), k.key, v, k.newest, nil); err != nil {
 			w.end(internalError(r.dropStaged(w, err)))
 			return

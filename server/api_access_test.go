@@ -299,7 +299,7 @@ func TestAPICallsAreLimitedAndCounted(t *testing.T) {
 	r, _, _ := secured(t, map[string]access.Permissions{"a/": access.Read | access.Write}, withAPI,
 		func(cfg *Config) { cfg.UserRate = 1 })
 	c := r.apiAs(t, "ann")
-	s, err := r.apiAs(t, "root").CreateSession(t.Context(), &apipb.CreateSessionRequest{TtlMs: 60_000})
+	s, err := c.CreateSession(t.Context(), &apipb.CreateSessionRequest{TtlMs: 60_000})
 	noErrors(t, err)
 	many := &apipb.ReadRequest{Keys: keysOf(strings.Fields(strings.Repeat("a/k ", 1000))...)}
 	noErrors(t, errOf(c.Read(t.Context(), many))) // as costly as 1,000 gets

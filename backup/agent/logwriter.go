@@ -137,7 +137,7 @@ func (w *LogWriter) Add(b core.Batch) {
 		if c.Version <= w.resolved || !Stored(c.Key) {
 			continue
 		}
-		row := rows.Row{Key: c.Key, Timestamp: c.Version, Deleted: c.Deleted}
+		row := rows.Row{Key: c.Key, Timestamp: c.Version, Deleted: c.Deleted, Marks: c.Marks}
 		if !c.Deleted {
 			row.Value, row.Expiry = c.Value, c.Expiry
 		}

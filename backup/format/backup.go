@@ -12,6 +12,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 
 	"github.com/flotilla-kv/flotilla/backup/target"
@@ -64,6 +65,8 @@ type Backup struct {
 	secret     []byte // authenticates notes of promotions
 	partBytes  int
 	only       Timeline // see WithTimeline
+	// marked is set once a row with marks is written, so that only one object is encoded twice.
+	marked *atomic.Bool
 }
 
 // Config describes a new backup.
@@ -148,6 +151,7 @@ func CheckEmpty(ctx context.Context, t target.Target) error {
 // newBackup validates cfg, and returns the backup and its backup.json.
 func newBackup(t target.Target, cfg Config) (*Backup, []byte, error) {
 	b := &Backup{target: t, cluster: cfg.Cluster, key: cfg.Key, partBytes: MaxPartBytes}
+	b.marked = new(atomic.Bool)
 	for b.id = cfg.Seed; b.id == 0; {
 		var random [8]byte
 		rand.Read(random[:])
@@ -190,6 +194,7 @@ func Open(ctx context.Context, t target.Target, key Key) (*Backup, error) {
 	cluster, _ := parseNumber(c.Cluster)
 	id, _ := parseNumber(c.ID)
 	b := &Backup{target: t, cluster: ClusterID(cluster), id: id, key: key, partBytes: MaxPartBytes}
+	b.marked = new(atomic.Bool)
 	switch encrypted := c.Encryption == "age"; {
 	case encrypted && key == nil:
 		return nil, fmt.Errorf("%w: the backup in %v is encrypted; pass its key file with --backup-key or FLOTILLA_BACKUP_KEY", ErrWrongKey, t)

@@ -35,6 +35,10 @@ const (
 
 const magic = "flotilla"
 
+// markedFormat is the format of an object whose rows may have marks. The previous release then
+// reports a newer format, instead of a corrupt row.
+const markedFormat = 2
+
 // The pools hold zstd streams that work synchronously, and so own no goroutines.
 var (
 	compressors   = sync.Pool{}
@@ -44,6 +48,8 @@ var (
 // encoder builds one object in memory. Its errors are sticky, and are returned by finish.
 type encoder struct {
 	name    Name
+	format  uint64
+	marked  bool // it has a row with marks
 	stored  bytes.Buffer
 	cipher  io.WriteCloser // nil without encryption
 	zstd    *zstd.Encoder
@@ -53,7 +59,10 @@ type encoder struct {
 }
 
 func (b *Backup) newEncoder(name Name) (e *encoder, err error) {
-	e = &encoder{name: name}
+	e = &encoder{name: name, format: Version}
+	if b.marked != nil && b.marked.Load() {
+		e.format = markedFormat
+	}
 	var dst io.Writer = &e.stored
 	if b.key != nil {
 		if e.cipher, err = b.key.Encrypt(dst, b.recipients); err != nil {
@@ -70,7 +79,7 @@ func (b *Backup) newEncoder(name Name) (e *encoder, err error) {
 	}
 	e.zstd.Reset(dst)
 	e.raw([]byte(magic))
-	e.numbers(Version, uint64(b.cluster), b.id)
+	e.numbers(e.format, uint64(b.cluster), b.id)
 	e.string([]byte(name.withoutHash()))
 	return e, nil
 }
@@ -212,7 +221,7 @@ func (b *Backup) unpack(blob Blob) (d *decoder, err error) {
 	if d.read(start[:]); d.err != nil || string(start[:]) != magic {
 		d.err = damaged(blob, "it has no valid header, so either it or %s may be from another backup", ConfigName)
 	}
-	if version := d.number(); version != Version {
+	if version := d.number(); version != Version && version != markedFormat {
 		d.fail("it has format %d, which this release cannot read", version)
 	}
 	d.cluster, d.id = ClusterID(d.number()), d.number()

@@ -33,7 +33,9 @@
 //	manifest  count {string(start) string(end) timestamp rows bytes info [TO SHA size]}
 //	info      twice the size of the part's largest value (or 0), plus 1 if the span is missing
 //
-// A row has an expiry, in milliseconds since the Unix epoch, if 2^34 is added to len(key).
+// A row has an expiry, in milliseconds since the Unix epoch, if 2^34 is added to len(key). Its
+// rows.Marks are added too, times 2^35. An object with a marked row has format 2, and others have 1
+// or 2. Only a cluster that has reached version.RowMarks has such rows.
 //
 // A mark or a note contains only its own name and the backup ID, in plain text.
 //

@@ -53,6 +53,7 @@ func (e *encoder) row(r rows.Row) {
 	if r.Deleted {
 		value, r.Value = 0, nil
 	}
+	key, e.marked = rows.AddMarks(key, r.Marks), e.marked || r.Marks != 0
 	if r.Expiry == 0 {
 		e.numbers(key, value, uint64(r.Timestamp))
 	} else {
@@ -104,6 +105,7 @@ func (r *rowReader) Next() (rows.Row, error) {
 	}
 	tag, ts := d.number(), d.number()
 	value, expiry := max(tag, 1)-1, int64(0)
+	key, marks := rows.CutMarks(key)
 	if key&rows.HasExpiry != 0 {
 		key, expiry = key-rows.HasExpiry, int64(d.number())
 	}
@@ -117,6 +119,7 @@ func (r *rowReader) Next() (rows.Row, error) {
 	}
 	row := rows.Row{
 		Key: r.buffer[:key:key], Timestamp: hlc.Timestamp(ts), Expiry: expiry, Deleted: tag == 0,
+		Marks: marks,
 	}
 	if value > 0 {
 		row.Value = r.buffer[key : key+value : key+value]

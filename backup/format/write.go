@@ -151,7 +151,10 @@ func (s *splitter) cut() (p Part, blob Blob, err error) {
 	}
 	p.Span.End = append(p.Span.End, 0)
 	e.numbers(0, uint64(p.Rows))
-	blob, err = e.finish()
+	if blob, err = e.finish(); err == nil && e.marked && e.format != markedFormat {
+		s.b.marked.Store(true)
+		blob, err = s.b.recode(blob, s.rules.name)
+	}
 	p.Object = blob.Object
 	return p, blob, err
 }

@@ -156,6 +156,9 @@ type openDeletion struct {
 }
 
 func (f *deletionFinder) add(r rows.Row) error {
+	if r.Marks.OfLock() {
+		return nil // it survives a range deletion, and its own deletion is a release
+	}
 	if !bytes.Equal(r.Key, f.key) {
 		f.endKey()
 		f.key = append(f.key[:0], r.Key...)

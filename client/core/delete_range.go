@@ -20,6 +20,7 @@ import (
 // therefore deleted as a batch, which is atomic and so leaves no holes either:
 //
 //  1. A scan lists the keys at or below the deletion's timestamp. No such version can be added.
+//     The keys of locks are left to the pages.
 //  2. A transaction deletes those keys, if they are unchanged.
 //  3. The ranges get their pages concurrently. These find nothing left to delete, so their order
 //     does not matter. They carry the transaction's write ID, so the nodes count its tombstones as
@@ -182,7 +183,7 @@ func (c *Core) batchListed(op *operation, r *kv.Response, until []byte) {
 func (c *Core) commitBatch(op *operation, listed *kv.Response, until []byte) {
 	t := &Commit{Since: listed.Timestamp, Chosen: true, Deadline: op.call.Deadline}
 	for _, row := range listed.Rows {
-		if row.Version <= op.fixed {
+		if row.Version <= op.fixed && !row.Marks.OfLock() {
 			t.Writes = append(t.Writes, kv.Op{
 				Key: row.Key, Delete: true, Expect: kv.ExpectUnchanged, ExpectedVersion: t.Since,
 			})

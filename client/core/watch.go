@@ -50,6 +50,8 @@ type Watch struct {
 	// Hurried polls for a backup watch as often as if a change were always waiting. It is for an
 	// owner that waits for several advances and then exits.
 	Hurried bool
+	// WithLocks includes the keys of locks, as Backup does, or a span that is kv.WithinLock.
+	WithLocks bool
 	// User is whom a node holds the watch for; see kv.Request.SetUser.
 	User string
 	// Window, if not 0, replaces watchWindow.

@@ -228,6 +228,9 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 			w.next = min(w.next, p.held[0].Version)
 		}
 	}
+	if !w.Backup && !w.WithLocks && !kv.WithinLock(w.Start, w.End) {
+		b.Changes = slices.DeleteFunc(b.Changes, func(ch Change) bool { return ch.Marks.OfLock() })
+	}
 	if len(w.segments) > 1 && !w.Backup {
 		slices.SortStableFunc(b.Changes, func(x, y Change) int {
 			return cmp.Or(cmp.Compare(x.Version, y.Version), bytes.Compare(x.Key, y.Key))

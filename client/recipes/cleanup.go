@@ -2,6 +2,7 @@ package recipes
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -29,7 +30,8 @@ import (
 // queue empty can attach the key as it joins, if condition 2 holds for the earlier tickets. Its own
 // ticket becomes a token only once the condition holds for that too; see confirmAttachment.
 //
-// An election keeps its ticket key, because its observers would not see a term that went back.
+// An election keeps its ticket key, because its observers would not see a term that went back. A
+// range deletion removes the ticket key of any empty queue; see waitQueue.nextTicket.
 
 const (
 	temporaryMark = " temporary"
@@ -68,7 +70,7 @@ func (p *waiter) ifDisposable(ctx context.Context, write func(*client.Tx, ticket
 		return nil
 	}
 	for delay := time.Millisecond; ; delay *= 2 {
-		err := p.queue.c.Txn(ctx, func(tx *client.Tx) error {
+		err := p.queue.txn(ctx, func(tx *client.Tx) error {
 			t, ok, err := p.disposable(ctx, tx)
 			if !ok {
 				return err
@@ -92,7 +94,7 @@ func (p *waiter) removeWithTickets(ctx context.Context) (ok bool) {
 		//lint:allow clock waiting for condition 2 costs less than another transaction
 		time.Sleep(time.Millisecond - time.Since(p.joined))
 	}
-	err := p.queue.c.Txn(ctx, func(tx *client.Tx) error {
+	err := p.queue.txn(ctx, func(tx *client.Tx) error {
 		r, err := tx.Get(p.queue.ticket)
 		if t, err := p.queue.tickets(r.Value, err); err != nil || t.last != p.ticket {
 			ok = false
@@ -104,6 +106,7 @@ func (p *waiter) removeWithTickets(ctx context.Context) (ok bool) {
 		tx.Delete(p.queue.ticket)
 		return p.remove(tx)
 	})
+	p.noteRemoval(err)
 	return ok && err == nil
 }
 
@@ -124,7 +127,7 @@ func (p *waiter) confirmAttachment(ctx context.Context) error {
 		return nil
 	}
 	time.Sleep(time.Millisecond) //lint:allow clock waits for the cluster's next millisecond
-	return l.c.Txn(ctx, func(tx *client.Tx) error {
+	return l.txn(ctx, func(tx *client.Tx) error {
 		r, err := tx.Get(l.ticket)
 		switch {
 		case err != nil && !errors.Is(err, client.ErrNotFound):
@@ -143,14 +146,16 @@ func (p *waiter) confirmAttachment(ctx context.Context) error {
 func (m *Mutex) CleanUpWithSession() { m.queue.attaches = true }
 
 // EndSession releases the lock and then ends its session. It takes fewer round trips than Unlock
-// and [client.Session.End], or than End alone, because neither step needs a two-phase commit.
+// and [client.Session.End], or than End alone, because neither step needs a two-phase commit. Like
+// Unlock, it reports that the lock was lost.
 func (h *Held) EndSession(ctx context.Context) error {
 	h.stopMonitor()
-	h.endHold(nil)
+	held := h.endHold(nil) && h.session.Err() == nil
 	var gone map[string]uint64
 	var cleaned bool
+	var missing error
 	var releasing sync.WaitGroup
-	releasing.Go(func() { gone, cleaned = h.deleteKeys(ctx) })
+	releasing.Go(func() { gone, cleaned, missing = h.deleteKeys(ctx) })
 	ended, err := friend.Of(h.session).EndAndReport(ctx, func() map[string]uint64 {
 		releasing.Wait()
 		return gone
@@ -160,34 +165,40 @@ func (h *Held) EndSession(ctx context.Context) error {
 	if err == nil && !cleaned && !slices.ContainsFunc(ended.Deleted, isTicketKey) {
 		h.cleanUp(ctx)
 	}
-	return err
+	if !held {
+		missing = nil // Unlock or the end of the session has deleted the key
+	}
+	return cmp.Or(h.knownLoss(), missing, err)
 }
 
 // deleteKeys deletes a holder's key, and the ticket key if it has been attached since the holder
 // joined, as the end of the session would. It leaves the attachments, so that end still deletes the
-// keys after a failure. It returns the versions that are gone, and whether it has deleted the
-// ticket key.
+// keys after a failure. It returns the versions that are gone, whether it has deleted the ticket
+// key, and the loss that it has found.
 //
 // The deletions may take effect in either order. Such a ticket key has no other waiter, and every
 // Check has read it, so its deletion alone releases the lock. One that was attached later may be
 // missing from a Check, and is left to the end of the session.
-func (p *waiter) deleteKeys(ctx context.Context) (gone map[string]uint64, cleaned bool) {
-	ops := []client.Op{client.DeleteOp(p.key)}
+func (p *waiter) deleteKeys(ctx context.Context) (gone map[string]uint64, cleaned bool, loss error) {
+	internal := friend.Static[client.Client]()
+	ops := []client.Op{internal.DeleteLockOp(p.key, client.IfVersion(p.taken))}
 	if p.attachedOnJoin {
-		ops = append(ops, client.DeleteOp(p.queue.ticket, client.IfVersion(p.taken)))
+		ops = append(ops, internal.DeleteLockOp(p.queue.ticket, client.IfVersion(p.taken)))
 	}
 	results, gone := p.queue.c.Batch(ctx, ops), map[string]uint64{}
 	if results[0].Err == nil {
 		gone[string(p.key)] = uint64(p.taken)
 		friend.Of(p.session).DeleteOnEnd(p.key, false)
+	} else if conflict, ok := errors.AsType[*client.ConflictError](results[0].Err); ok {
+		gone[string(p.key)], loss = uint64(p.taken), p.keyChanged(conflict.Version)
 	}
 	if !p.attachedOnJoin {
-		return gone, false
+		return gone, false, loss
 	}
 	if err := results[1].Err; err == nil || errors.Is(err, client.ErrConflict) {
 		gone[string(p.queue.ticket)] = uint64(p.taken)
 	}
-	return gone, results[1].Err == nil
+	return gone, results[1].Err == nil, loss
 }
 
 // CleanUpWithSession makes the lock leave no key even if the session ends without Unlock, as after

@@ -17,7 +17,7 @@ import (
 func (p *process) wantLockKeys(when string, want int) {
 	p.t.Helper()
 	var keys []string
-	for kv, err := range p.Scan(p.t.Context(), []byte(printer), client.PrefixEnd([]byte(printer))) {
+	for kv, err := range p.lockKeys(printer) {
 		must(p.t, err)
 		keys = append(keys, string(kv.Key))
 	}
@@ -63,8 +63,7 @@ func TestTheTicketKeyStaysWhileItIsNeeded(t *testing.T) {
 	must(t, err)
 	must(t, a.take().Unlock(t.Context()))
 	a.wantLockKeys("with a token that is ahead of the clock", 1)
-	_, err = a.Delete(t.Context(), []byte(printer+"/line"))
-	must(t, err)
+	a.deleteTicketKey()
 
 	held, next := a.take(), make(chan *recipes.Held)
 	go func() {
@@ -77,8 +76,7 @@ func TestTheTicketKeyStaysWhileItIsNeeded(t *testing.T) {
 	held = <-next
 	a.wantLockKeys("with a second holder", 2)
 
-	_, err = a.Client.Put(t.Context(), []byte(printer+"/line"), fmt.Append(nil, held.Token(), held.Token()))
-	must(t, err)
+	a.overwriteTicketKey(fmt.Sprint(held.Token(), held.Token()))
 	must(t, held.Unlock(t.Context()))
 	held = a.take()
 	must(t, held.Unlock(t.Context()))
@@ -91,8 +89,7 @@ func TestCheckFailsOnceTheSessionsEndHasDeletedTheTicketKey(t *testing.T) {
 	held := p.take()
 	must(t, held.CleanUpWithSession(t.Context()))
 	must(t, p.Txn(t.Context(), held.Check))
-	_, err := p.Delete(t.Context(), []byte(printer+"/line"))
-	must(t, err)
+	p.deleteTicketKey()
 	p.take()
 	if err := p.Txn(t.Context(), held.Check); !errors.Is(err, client.ErrSessionEnded) {
 		t.Errorf("Check returned %v", err)
@@ -143,17 +140,21 @@ func TestEndSessionLeavesNoKey(t *testing.T) {
 			<-left
 			awaitWaiters(t, a.Client, 1)
 		case "an overwrite":
-			_, err := b.Client.Put(t.Context(), held.Key(), nil)
-			must(t, err)
+			b.overwrite(string(held.Key()), []byte{})
 		}
-		must(t, held.EndSession(t.Context()))
+		err := held.EndSession(t.Context())
+		if lost := interference == "an overwrite"; !lost {
+			must(t, err)
+		} else if !errors.Is(err, client.ErrSessionEnded) {
+			t.Errorf("after an overwrite, EndSession returned %v", err)
+		}
 		b.wantLockKeys("after "+interference, 0)
 	}
 }
 
 func TestALockWhoseReleaseFailsStaysAttachedToItsSession(t *testing.T) {
 	t.Parallel()
-	for _, refused := range []kv.Verb{kv.VerbDelete, kv.VerbCompareAndSwap} {
+	for _, refused := range []string{"/line", "/line/"} {
 		s := clienttest.Start(t, 1)
 		p := start(t, s)
 		p.lock.CleanUpWithSession()
@@ -161,7 +162,7 @@ func TestALockWhoseReleaseFailsStaysAttachedToItsSession(t *testing.T) {
 		_, err := p.Session.Put(t.Context(), []byte(printer+"/other"), nil)
 		must(t, err)
 		s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
-			if r.Verb == refused {
+			if r.Verb == kv.VerbCompareAndSwap && kv.IsTicketKey(r.Key) == (refused == "/line") {
 				return clienttest.Refuse
 			}
 			return clienttest.Serve
@@ -169,11 +170,11 @@ func TestALockWhoseReleaseFailsStaysAttachedToItsSession(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 		if err := held.EndSession(ctx); err == nil {
-			t.Errorf("EndSession succeeded without a %v", refused)
+			t.Errorf("EndSession succeeded without deleting %s", refused)
 		}
 		_, err = p.Client.EndSession(t.Context(), p.ID()) // as its expiry would
 		must(t, err)
-		p.wantLockKeys(fmt.Sprintf("after a refused %v", refused), 0)
+		p.wantLockKeys(fmt.Sprintf("after a refused deletion of %s", refused), 0)
 	}
 }
 
@@ -186,7 +187,7 @@ func TestATicketKeyThatWasAttachedLaterOutlastsTheHoldersKey(t *testing.T) {
 	held := p.take()
 	must(t, held.CleanUpWithSession(t.Context()))
 	s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
-		if r.Verb == kv.VerbDelete {
+		if r.Verb == kv.VerbCompareAndSwap {
 			return clienttest.Refuse
 		}
 		return clienttest.Serve

@@ -1,5 +1,4 @@
-// Package recipes provides common coordination patterns for Flotilla. They read and write through
-// the public API of package client, so they also serve as examples.
+// Package recipes provides common coordination patterns for Flotilla.
 //
 //   - [Mutex] is a fair distributed lock. It is released when its holder dies, and has a fencing
 //     token for rejecting a holder that resumes too late.

@@ -9,14 +9,14 @@ import (
 )
 
 // Election elects one leader among competing processes. It works like a [Mutex] whose holder others
-// can observe, so the same caveats about sessions and paused processes apply. Its name is a key
-// prefix too, and deleting those keys deposes the leader. The term number is the fencing token.
+// can observe, so the same caveats about sessions and paused processes apply. The term number is
+// the fencing token.
 //
 // An Election is safe for concurrent use.
 type Election struct{ queue *waitQueue }
 
-// NewElection returns the election with the given name, which is created on first use. A name must
-// not be shared with a Mutex, but may be a prefix of another name.
+// NewElection returns the election with the given name, which is created on first use. The name may
+// be a prefix of another. If it is a Mutex's, the methods fail with [client.ErrInvalid].
 func NewElection(c *client.Client, name []byte) *Election {
 	return &Election{newWaitQueue(c, name, termsPerMilli)}
 }
@@ -32,8 +32,8 @@ type Leader struct {
 type Leadership struct{ *waiter }
 
 // Campaign blocks until this process is the leader, and then publishes value to observers. If ctx
-// ends first, the candidacy is withdrawn. If the session ends first, or the election's keys are
-// deleted, the error is [client.ErrSessionEnded].
+// ends first, the candidacy is withdrawn. If the session ends first, or someone removes the
+// candidate, the error is [client.ErrSessionEnded].
 func (e *Election) Campaign(
 	ctx context.Context, s *client.Session, value []byte,
 ) (*Leadership, error) {
@@ -49,8 +49,8 @@ func (e *Election) Campaign(
 // cluster's time in milliseconds.
 func (l *Leadership) Term() int64 { return l.ticket }
 
-// Resign hands leadership to the next candidate. It may be called more than once, and after the
-// session has ended. ctx only limits the wait: the term ends regardless.
+// Resign hands leadership to the next candidate. Like [Held.Unlock], it reports if leadership was
+// lost before. ctx only limits the wait: the term ends regardless.
 func (l *Leadership) Resign(ctx context.Context) error { return l.leave(ctx) }
 
 // Leader returns the current leader, or [client.ErrNotFound] if no one is elected.

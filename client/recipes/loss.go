@@ -14,10 +14,10 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
-// A queue's keys are ordinary keys, which an application may delete or overwrite together with its
-// own. A waiter is queued only while its key has the version that it wrote, and the ticket key
-// covers its ticket: a newcomer looks for no other waiters. Every waiter reads both keys
-// periodically.
+// An administrator may break a lock. Its keys are also ordinary keys to clients of the previous
+// release, and until the cluster stores marks, so an application may delete or overwrite them. A
+// waiter is queued only while its key has the version that it wrote, and the ticket key covers its
+// ticket: a newcomer looks for no other waiters. Every waiter reads both keys periodically.
 //
 // A key with another version is detached from the session, so its waiter must delete it. It cannot
 // attach it again instead: the key may have been absent meanwhile, and the lock have passed on.
@@ -85,16 +85,56 @@ const keyDeleted = "its key was deleted, directly or with its session"
 // key show, if any.
 func (p *waiter) checkQueued(own client.Version, tickets []byte) error {
 	switch {
-	case own == 0:
-		return p.lost(keyDeleted)
 	case own != p.taken:
-		return p.lost("its key was overwritten")
+		return p.keyChanged(own)
 	case tickets == nil:
 		return p.lost(fmt.Sprintf("%q was deleted", p.queue.ticket))
 	case !p.coveredBy(tickets):
 		return p.lost(fmt.Sprintf("%q was overwritten", p.queue.ticket))
 	}
 	return nil
+}
+
+// keyChanged returns the loss of a waiter whose key has another version.
+func (p *waiter) keyChanged(own client.Version) error {
+	if own == 0 {
+		return p.lost(keyDeleted)
+	}
+	return p.lost("its key was overwritten")
+}
+
+// deleteKey deletes the waiter's key, and notes a loss that the monitor has not seen yet. The first
+// attempt makes that a conflict, so that a release needs no read.
+func (p *waiter) deleteKey(tx *client.Tx) error {
+	switch p.removals++; {
+	case p.taken == 0 || p.unsure:
+	case p.removals == 1:
+		friend.Static[client.Client]().DeleteIfVersion(tx, p.key, p.taken)
+		return nil
+	default:
+		r, err := tx.Get(p.key)
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+		// With an older snapshot the commit fails, and the next attempt decides.
+		if p.missing = nil; r.Version != p.taken && tx.Snapshot() >= p.taken {
+			p.missing = p.keyChanged(r.Version)
+		}
+	}
+	tx.Delete(p.key)
+	return nil
+}
+
+// noteRemoval records the result of a transaction that has called deleteKey.
+func (p *waiter) noteRemoval(err error) {
+	p.unsure = p.unsure || errors.Is(err, client.ErrUnknownOutcome)
+}
+
+// knownLoss returns why the holder had lost the lock when it left, as far as it knew.
+func (p *waiter) knownLoss() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return cmp.Or(p.loss, p.lapsed)
 }
 
 // monitor calls lose if the waiter is no longer queued. It ends with the session, or with stop.
@@ -148,14 +188,13 @@ func (p *waiter) notHeld(detail string) error {
 }
 
 func (p *waiter) lost(reason string) error {
-	return p.notHeld(fmt.Sprintf(
-		"%s: acquire it again, and let no key that begins with %q be deleted or overwritten", reason, p.queue.ticket))
+	return p.notHeld(reason + ", so another process may have held the lock: acquire it again")
 }
 
 // Done returns a channel that is closed when the lock or leadership may have been lost: the session
-// has ended or may have, or someone has deleted or overwritten the keys. The latter takes up to one
-// of the session's keep-alive intervals, and does not end the session. Another process may then
-// hold the lock or be the leader. Unlock and Resign do not close the channel.
+// has ended or may have, or someone has broken the lock. The latter takes up to one of the
+// session's keep-alive intervals, and does not end the session. Another process may then hold the
+// lock or be the leader. Unlock and Resign do not close the channel.
 func (p *waiter) Done() <-chan struct{} { return p.done }
 
 // Err returns nil until Done is closed, and then a [client.ErrSessionEnded] with the reason.

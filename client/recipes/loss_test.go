@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"reflect"
 	"runtime"
 	"strings"
@@ -17,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -72,20 +74,34 @@ func (c *contender) wait() <-chan error {
 	return result
 }
 
-func (c *contender) deletePrefix(prefix string) {
-	_, err := c.DeleteRange(c.t.Context(), []byte(prefix), client.PrefixEnd([]byte(prefix)))
-	must(c.t, err)
+// lockKeys scans a prefix like a client of the previous release, which sees the keys of locks.
+func (p *process) lockKeys(prefix string, opts ...client.ScanOption) iter.Seq2[client.KeyValue, error] {
+	return p.ScanPrefix(p.t.Context(), []byte(prefix),
+		append(opts, friend.Static[client.Client]().WithLockKeys())...)
 }
 
-func (c *contender) deleteTicketKey() {
-	_, err := c.Delete(c.t.Context(), []byte(printer+"/line"))
-	must(c.t, err)
+// overwrite writes like a client of the previous release. A nil value deletes the key.
+func (p *process) overwrite(key string, value []byte) {
+	p.t.Helper()
+	must(p.t, p.Txn(p.t.Context(), func(tx *client.Tx) error {
+		friend.Static[client.Client]().ReplaceLocks(tx)
+		if tx.Delete([]byte(key)); value != nil {
+			tx.Put([]byte(key), value)
+		}
+		return nil
+	}))
 }
 
-func (c *contender) overwriteTicketKey(value string) {
-	_, err := c.Client.Put(c.t.Context(), []byte(printer+"/line"), []byte(value))
-	must(c.t, err)
+func (p *process) deletePrefix(prefix string) {
+	for row, err := range p.lockKeys(prefix) {
+		must(p.t, err)
+		p.overwrite(string(row.Key), nil)
+	}
 }
+
+func (p *process) deleteTicketKey() { p.overwrite(printer+"/line", nil) }
+
+func (p *process) overwriteTicketKey(value string) { p.overwrite(printer+"/line", []byte(value)) }
 
 func forLocksAndElections(t *testing.T, name string, test func(*testing.T, *contender)) {
 	for kind, elects := range map[string]bool{"lock": false, "election": true} {
@@ -106,7 +122,7 @@ func isDone(done <-chan struct{}) bool {
 
 func wantLost(t *testing.T, what string, err error) {
 	t.Helper()
-	if !errors.Is(err, client.ErrSessionEnded) || !strings.Contains(err.Error(), "deleted or overwritten") ||
+	if !errors.Is(err, client.ErrSessionEnded) || !strings.Contains(err.Error(), "may have held the lock") ||
 		strings.Contains(err.Error(), client.ErrSessionEnded.Error()) {
 		t.Errorf("%s returned %v", what, err)
 	}
@@ -114,10 +130,9 @@ func wantLost(t *testing.T, what string, err error) {
 
 // rewrite puts the keys of all waiters again, which detaches them from their sessions.
 func (c *contender) rewrite() {
-	for row, err := range c.ScanPrefix(c.t.Context(), []byte(printer+"/line/")) {
+	for row, err := range c.lockKeys(printer + "/line/") {
 		must(c.t, err)
-		_, err = c.Client.Put(c.t.Context(), row.Key, row.Value)
-		must(c.t, err)
+		c.overwrite(string(row.Key), row.Value)
 	}
 }
 
@@ -141,6 +156,57 @@ func TestALossNamesItsCause(t *testing.T) {
 			}
 		})
 	}
+}
+
+// release ends a hold in the usual way.
+func release(ctx context.Context, h holder) error {
+	if held, ok := h.(*recipes.Held); ok {
+		return held.Unlock(ctx)
+	}
+	return h.(*recipes.Leadership).Resign(ctx)
+}
+
+func TestAReleaseReportsALoss(t *testing.T) {
+	t.Parallel()
+	for cause, damage := range map[string]func(*contender){
+		"deleted":     func(c *contender) { c.deletePrefix(printer + "/line/") },
+		"overwritten": (*contender).rewrite,
+		"ended": func(c *contender) {
+			_, err := c.EndSession(c.t.Context(), c.ID())
+			must(c.t, err)
+		},
+	} {
+		for _, noticedAfter := range []time.Duration{0, sessionTTL} {
+			forLocksAndElections(t, fmt.Sprint("/", cause, noticedAfter), func(t *testing.T, c *contender) {
+				h := c.hold(printer)
+				damage(c)
+				time.Sleep(noticedAfter)
+				for range 2 {
+					if err := release(t.Context(), h); !errors.Is(err, client.ErrSessionEnded) {
+						t.Errorf("the release returned %v", err)
+					}
+				}
+			})
+		}
+	}
+	forLocksAndElections(t, "/no loss", func(t *testing.T, c *contender) {
+		h := c.hold(printer)
+		must(t, c.End(t.Context()))
+		must(t, release(t.Context(), h))
+	})
+}
+
+func TestALockAndAnElectionRefuseEachOthersNames(t *testing.T) {
+	t.Parallel()
+	forLocksAndElections(t, "", func(t *testing.T, c *contender) {
+		h := c.hold(printer)
+		_, leaderErr := recipes.NewElection(c.Client, []byte(printer)).Leader(t.Context())
+		_, err := (&contender{c.process, c.server, !c.elects}).acquire(printer)
+		if !errors.Is(err, client.ErrInvalid) || errors.Is(leaderErr, client.ErrInvalid) == c.elects {
+			t.Errorf("the other kind returned %v, and Leader %v", err, leaderErr)
+		}
+		must(t, c.Txn(t.Context(), h.Check))
+	})
 }
 
 func TestCheckNamesAMistakeOfItsCaller(t *testing.T) {
@@ -172,7 +238,7 @@ func TestAnOverwrittenKeyDoesNotOutliveItsWaiter(t *testing.T) {
 			result := c.wait()
 			c.rewrite()
 			end(c)
-			for row := range c.ScanPrefix(t.Context(), []byte(printer+"/line/")) {
+			for row := range c.lockKeys(printer + "/line/") {
 				t.Fatalf("%q remains", row.Key)
 			}
 			if err := <-result; !errors.Is(err, client.ErrSessionEnded) {
@@ -262,7 +328,7 @@ func TestAWaiterLearnsThatItsKeysWereChanged(t *testing.T) {
 	forLocksAndElections(t, "/own key", func(t *testing.T, c *contender) {
 		c.hold(printer)
 		result := c.wait()
-		last := c.ScanPrefix(t.Context(), []byte(printer), client.Reverse(), client.WithLimit(1))
+		last := c.lockKeys(printer, client.Reverse(), client.WithLimit(1))
 		for row, err := range last {
 			must(t, err)
 			c.deletePrefix(string(row.Key))

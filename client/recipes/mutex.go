@@ -20,14 +20,14 @@ import (
 // A Mutex is safe for concurrent use. It is not reentrant: Lock calls from one process also wait
 // for each other.
 //
-// Its name is a key prefix: it owns all keys that begin with the name followed by "/line". Deleting
-// or overwriting them, for example with the prefix "NAME/", takes the lock from its holder and
-// fails its waiters; see Held.Done. The last Unlock deletes them all, unless a client of release
-// 0.3.0 or earlier has used the lock.
+// Its keys begin with its name followed by "/line". Scans, watches and range deletions skip them,
+// and other writes to them fail with [client.ErrInvalid], so a lock may share its name with the
+// data that it guards. The last Unlock deletes them all, unless a client of release 0.3.0 or
+// earlier has used the lock.
 type Mutex struct{ queue *waitQueue }
 
-// NewMutex returns the lock with the given name, which is created on first use. A name must not be
-// shared with an Election, but may be a prefix of another name.
+// NewMutex returns the lock with the given name, which is created on first use. The name may be a
+// prefix of another. If it is an Election's, Lock fails with [client.ErrInvalid].
 func NewMutex(c *client.Client, name []byte) *Mutex {
 	queue := newWaitQueue(c, name, tokensPerMilli)
 	queue.temporary = true
@@ -51,7 +51,7 @@ func (m *Mutex) Prefetch(ctx context.Context) {
 type Held struct{ *waiter }
 
 // Lock blocks until it acquires the lock. If ctx ends first, the caller leaves the queue without
-// the lock. If the session ends first, or the lock's keys are deleted, the error is
+// the lock. If the session ends first, or someone removes the waiter, the error is
 // [client.ErrSessionEnded].
 func (m *Mutex) Lock(ctx context.Context, s *client.Session) (*Held, error) {
 	return m.lock(ctx, s, false)
@@ -76,7 +76,8 @@ func (m *Mutex) lock(ctx context.Context, s *client.Session, tryOnly bool) (*Hel
 // cluster's time in microseconds.
 func (h *Held) Token() int64 { return h.ticket }
 
-// Unlock releases the lock. It may be called more than once, and after the session has ended. ctx
-// only limits the wait: the release continues in the background, and if the process exits first,
-// the lock expires with the session.
+// Unlock releases the lock. If the lock was lost before, the work under it may have overlapped with
+// another holder's, and the error is [client.ErrSessionEnded]. It may be called more than once, and
+// after [client.Session.End]. ctx only limits the wait: the release continues in the background,
+// and if the process exits first, the lock expires with the session.
 func (h *Held) Unlock(ctx context.Context) error { return h.leave(ctx) }

@@ -65,7 +65,7 @@ func (p *process) enqueue(ctx context.Context, n int) <-chan error {
 // awaitWaiters blocks until the queue has n entries.
 func awaitWaiters(t *testing.T, c *client.Client, n int) {
 	t.Helper()
-	start, end := []byte(printer+"/line/"), []byte(printer+"/line0")
+	start, end := []byte(printer+"/line/"), []byte(printer+"/line/9999999999999999999")
 	for b, err := range c.Watch(t.Context(), start, end) {
 		must(t, err)
 		count := 0
@@ -184,7 +184,6 @@ func TestLockIsReleasedWithItsSession(t *testing.T) {
 	}
 	must(t, dies.End(t.Context()))
 	<-held.Done()
-	must(t, held.Unlock(t.Context()))
 	if _, err := dies.lock.Lock(t.Context(), dies.Session); !errors.Is(err, client.ErrSessionEnded) {
 		t.Errorf("Lock with an ended session returned %v", err)
 	}

@@ -46,8 +46,7 @@ func TestTicketsDoNotRepeatAfterARestore(t *testing.T) {
 		last := draw()
 		for range 2 {
 			p.passTime()
-			_, err := p.Client.Put(t.Context(), key, saved.Value)
-			must(t, err)
+			p.overwrite(string(key), saved.Value)
 			next := draw()
 			if next <= last {
 				t.Errorf("%s: ticket %d came after %d", name, next, last)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/friend"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // waitQueue is a ticket lock, on which Mutex and Election are built. Its keys are:
@@ -35,8 +36,8 @@ import (
 // restore, and the cluster's time never goes back. The new ticket is therefore above all earlier
 // ones, unless those were issued faster than the clock ticks.
 //
-// The ticket key of a free lock is deleted; see cleanup.go. For keys that someone else deletes, see
-// loss.go.
+// The ticket key of a free lock is deleted; see cleanup.go. Its keys are marked, so that
+// nothing that an application does to its data touches them; see proto/kv/marks.go and loss.go.
 type waitQueue struct {
 	c         *client.Client
 	ticket    []byte
@@ -63,13 +64,15 @@ const (
 	// waitQueue.end.
 	termsPerMilli = 1
 	endOfTerms    = 1e13
+	// The last ticket thus tells the kind of a queue. The first releases counted both from 1.
+	firstTerm = 1e11
 
 	// fullRetryDelay is the pause before a waiter tries again to leave a queue in a full prefix.
 	fullRetryDelay = 500 * time.Millisecond
 )
 
 func newWaitQueue(c *client.Client, name []byte, perMilli int64) *waitQueue {
-	ticket := append(bytes.Clone(name), "/line"...)
+	ticket := append(bytes.Clone(name), kv.TicketKeySuffix...)
 	prefix := append(bytes.Clone(ticket), '/')
 	return &waitQueue{c: c, ticket: ticket, prefix: prefix, perMilli: perMilli}
 }
@@ -105,7 +108,31 @@ func (l *waitQueue) tickets(text []byte, err error) (t tickets, _ error) {
 		return t, l.foreign(l.ticket)
 	}
 	t.temporary = bytes.HasSuffix(text, []byte(temporaryMark))
-	return t, nil
+	return t, l.checkKind(t)
+}
+
+// checkKind refuses the ticket key of the other kind of queue. An observer would miss a lock's
+// holders, and the tokens of a lock that an election has used could go back.
+func (l *waitQueue) checkKind(t tickets) error {
+	var detail string
+	switch elects := l.perMilli == termsPerMilli; {
+	case elects && t.last >= endOfTerms:
+		detail = "this is a lock, not an election: use another name"
+	case !elects && t.last >= firstTerm && t.last < endOfTerms:
+		detail = "this is an election, not a lock: use another name"
+	default:
+		return nil
+	}
+	name := bytes.TrimSuffix(l.ticket, []byte(kv.TicketKeySuffix))
+	return &client.Error{Verb: "use name", Key: name, Kind: client.ErrInvalid, Detail: detail}
+}
+
+// txn runs a transaction that writes the queue's keys.
+func (l *waitQueue) txn(ctx context.Context, f func(*client.Tx) error) error {
+	return l.c.Txn(ctx, func(tx *client.Tx) error {
+		friend.Static[client.Client]().WriteLock(tx)
+		return f(tx)
+	})
 }
 
 func (t tickets) encode() []byte {
@@ -133,12 +160,12 @@ func (l *waitQueue) ticketOf(key []byte) (int64, error) {
 
 // lowest returns the first waiter with a ticket between t.floor and t.last, or nil.
 func (l *waitQueue) lowest(ctx context.Context, t tickets) (*client.KeyValue, int64, error) {
-	for kv, err := range l.c.Scan(ctx, l.from(t.floor), l.from(t.last+1), client.WithLimit(1)) {
+	for row, err := range l.c.Scan(ctx, l.from(t.floor), l.from(t.last+1), client.WithLimit(1)) {
 		if err != nil {
 			return nil, 0, err
 		}
-		ticket, err := l.ticketOf(kv.Key)
-		return &kv, ticket, err
+		ticket, err := l.ticketOf(row.Key)
+		return &row, ticket, err
 	}
 	return nil, 0, nil
 }
@@ -150,14 +177,14 @@ func (l *waitQueue) list(
 	var last *client.Tx
 	err = l.c.Txn(ctx, func(tx *client.Tx) error {
 		found, last = nil, tx
-		for kv, err := range tx.Scan(start, end, opts...) {
+		for row, err := range tx.Scan(start, end, opts...) {
 			if err != nil {
 				return err
 			}
-			if _, err := l.ticketOf(kv.Key); err != nil {
+			if _, err := l.ticketOf(row.Key); err != nil {
 				return err
 			}
-			found = append(found, kv)
+			found = append(found, row)
 		}
 		return nil
 	})
@@ -200,12 +227,17 @@ type waiter struct {
 	mu          sync.Mutex
 	done        <-chan struct{}
 	loss        error  // why the holder is not queued, although it has not left
+	lapsed      error  // why the session was lost before the holder left
 	closeDone   func() // nil unless the waiter is a holder
 	stopMonitor func()
 
 	once sync.Once
 	left chan struct{} // closed once the key has been removed
 	err  error
+	// The state of deleteKey, which only the removal uses until left is closed.
+	removals int  // attempts
+	unsure   bool // one may have deleted the key
+	missing  error
 }
 
 // join enqueues a waiter and blocks until it is first. With tryOnly it fails with ErrConflict
@@ -220,7 +252,7 @@ func (l *waitQueue) join(
 		queue: l, session: s, attempt: rand.Text()[:attemptChars], left: make(chan struct{}),
 	}
 	var last *client.Tx
-	err := l.c.Txn(ctx, func(tx *client.Tx) error {
+	err := l.txn(ctx, func(tx *client.Tx) error {
 		last = tx
 		return p.take(ctx, tx, value, tryOnly)
 	})
@@ -262,6 +294,8 @@ func (p *waiter) endHold(loss error) bool {
 	}
 	if loss != nil {
 		p.closeDone()
+	} else {
+		p.lapsed = friend.Of(p.session).Lost()
 	}
 	p.closeDone, p.loss = nil, loss
 	return true
@@ -333,12 +367,12 @@ func (p *waiter) take(ctx context.Context, tx *client.Tx, value []byte, tryOnly 
 // follows it. If nothing does, take needs no scan after its own read of that key.
 func (l *waitQueue) noteIfEmpty(ctx context.Context) {
 	var version client.Version
-	for kv, err := range l.c.Scan(ctx, l.ticket, l.end(), client.WithLimit(2)) {
-		if err != nil || !bytes.Equal(kv.Key, l.ticket) {
+	for row, err := range l.c.Scan(ctx, l.ticket, l.end(), client.WithLimit(2)) {
+		if err != nil || !bytes.Equal(row.Key, l.ticket) {
 			return
 		}
-		if t, err := l.tickets(kv.Value, nil); err == nil && t.last < endOfTerms {
-			version = kv.Version
+		if _, err := l.tickets(row.Value, nil); err == nil {
+			version = row.Version
 		}
 	}
 	if version != 0 {
@@ -393,7 +427,8 @@ func (p *waiter) giveUp() {
 			ctx := sessionContext{context.Background(), p.session}
 			cleaned := p.removeWithTickets(ctx)
 			for again := !cleaned; again; {
-				p.err = p.queue.c.Txn(ctx, p.remove)
+				p.err = p.queue.txn(ctx, p.remove)
+				p.noteRemoval(p.err)
 				full := p.taken == 0 && errors.Is(p.err, client.ErrReadOnly)
 				if full {
 					select {
@@ -424,7 +459,9 @@ func (p *waiter) remove(tx *client.Tx) error {
 			return err
 		}
 	}
-	tx.Delete(p.key)
+	if err := p.deleteKey(tx); err != nil {
+		return err
+	}
 	tx.Detach(p.session, p.key)
 	if p.attached.Load() {
 		tx.Detach(p.session, p.queue.ticket)
@@ -447,17 +484,17 @@ func (p *waiter) abortJoin(tx *client.Tx) error {
 	return err
 }
 
-// leave removes a holder, and waits for the removal until ctx ends.
+// leave removes a holder, and waits for the removal until ctx ends. It reports a loss first.
 func (p *waiter) leave(ctx context.Context) error {
 	p.stopMonitor()
 	p.endHold(nil)
 	p.giveUp()
 	select {
 	case <-p.left:
-		return p.err
+		return cmp.Or(p.knownLoss(), p.missing, p.err)
 	case <-ctx.Done():
-		return &client.Error{Verb: "unlock", Key: p.key, Kind: client.ErrUnknownOutcome,
-			Cause: ctx.Err(), Detail: "stopped waiting; the lock is still being released in the background"}
+		return cmp.Or[error](p.knownLoss(), &client.Error{Verb: "unlock", Key: p.key,
+			Kind: client.ErrUnknownOutcome, Cause: ctx.Err(), Detail: "stopped waiting; the lock is still being released in the background"})
 	}
 }
 

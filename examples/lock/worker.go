@@ -55,8 +55,7 @@ func (w *Worker) Run(ctx context.Context) error {
 }
 
 // turn writes two lines. It does not check held.Done, because it could lose the lock right after
-// any check, with its session or to a deletion of the lock's keys. The ledger checks the token
-// instead, which is higher for the next holder in either case.
+// any check. The ledger checks the token instead, which is higher for the next holder.
 func (w *Worker) turn(ctx context.Context, lock *recipes.Mutex, s *client.Session) error {
 	held, err := lock.Lock(ctx, s)
 	if err != nil {

@@ -18,8 +18,20 @@ import (
 // so a reader without support for expiries rejects the row.
 const HasExpiry = 1 << 34
 
-// MaxOverhead bounds the size of a packed row without its key and value. The lengths take at most 5
-// bytes each.
+// marksShift is the position of a row's marks in its key length, for the same reason.
+const marksShift = 35
+
+// AddMarks adds a row's marks to its key length.
+func AddMarks(length uint64, m Marks) uint64 { return length | uint64(m)<<marksShift }
+
+// CutMarks is the inverse of AddMarks. An unknown mark stays in the length, which is then invalid.
+func CutMarks(length uint64) (uint64, Marks) {
+	m := Marks(length>>marksShift) & AllMarks
+	return length &^ AddMarks(0, m), m
+}
+
+// MaxOverhead bounds the size of a packed row without its key and value. The lengths take at most 6
+// bytes each, and the expiry 7.
 const MaxOverhead = 3 * binary.MaxVarintLen64
 
 // ErrMalformed means that data does not begin with a packed row.
@@ -33,7 +45,7 @@ func Append(dst []byte, r Row) []byte {
 	} else if r.Expiry != 0 {
 		key += HasExpiry
 	}
-	dst = binary.AppendUvarint(dst, key)
+	dst = binary.AppendUvarint(dst, AddMarks(key, r.Marks))
 	dst = binary.AppendUvarint(dst, value)
 	dst = binary.AppendUvarint(dst, uint64(r.Timestamp))
 	if key >= HasExpiry {
@@ -52,6 +64,8 @@ func Cut(data []byte) (r Row, rest []byte, err error) {
 		}
 		header[i], data = x, data[n:]
 	}
+	var marks Marks
+	header[0], marks = CutMarks(header[0])
 	key, value := header[0]&^HasExpiry, max(header[1], 1)-1
 	if key > uint64(len(data)) || value > uint64(len(data))-key ||
 		header[0] != key && (header[1] == 0 || int64(header[3]) <= 0) {
@@ -59,7 +73,7 @@ func Cut(data []byte) (r Row, rest []byte, err error) {
 	}
 	r = Row{
 		Key: data[:key:key], Timestamp: hlc.Timestamp(header[2]), Expiry: int64(header[3]),
-		Deleted: header[1] == 0,
+		Deleted: header[1] == 0, Marks: marks,
 	}
 	if value > 0 {
 		r.Value = data[key : key+value : key+value]

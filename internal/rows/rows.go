@@ -19,7 +19,24 @@ type Row struct {
 	Expiry int64
 	// Deleted marks a deletion, which has no value.
 	Deleted bool
+	Marks   Marks
 }
+
+// Marks say what a version of a key belongs to; see proto/kv/marks.go. Their values are stored.
+type Marks uint8
+
+const (
+	// MarkLock is on the keys of a lock or an election, and on their deletions.
+	MarkLock Marks = 1 << iota
+	// MarkSession is on a value that is attached to a session.
+	MarkSession
+
+	// AllMarks has every mark.
+	AllMarks = MarkLock | MarkSession
+)
+
+// OfLock reports whether the marks include MarkLock.
+func (m Marks) OfLock() bool { return m&MarkLock != 0 }
 
 // Compare orders rows by key, and the versions of a key from newest to oldest.
 func Compare(a, b Row) int {

@@ -64,7 +64,7 @@ func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []
 		}
 		at = client.AtVersion(client.Version(n.snapshot))
 	}
-	rows := n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit))
+	rows := n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit), ops.WithLockKeys())
 	for row, err := range rows {
 		if err != nil {
 			return nil, err
@@ -199,8 +199,7 @@ func (n *native) writeAttached(ctx context.Context, w Write, id client.SessionID
 		if uint64(current.Version) != w.Expect {
 			return errConflict
 		}
-		tx.Put(w.Key, w.Value)
-		return friend.Static[client.Client]().KeepAttached(tx, id, w.Key, current.Version)
+		return friend.Static[client.Client]().PutAttached(tx, id, w.Key, w.Value, current.Version)
 	})
 	if err != nil {
 		return 0, err

@@ -75,7 +75,7 @@ func scanSessions(ctx context.Context, c *client.Client, start, end []byte, prog
 	return all, complete, nil
 }
 
-var waiterSuffix = regexp.MustCompile(`/line/(\d{19})/([0-9a-f]{16})-[A-Z2-7]{8}$`)
+var waiterSuffix = regexp.MustCompile(`/line/(\d{19})/([0-9a-f]{16})-[A-Za-z0-9]{8}$`)
 
 // CutWaiter parses the key of a holder or waiter in a lock or election of package recipes, which is
 // NAME/line/TICKET/SESSION-ATTEMPT.
@@ -91,7 +91,7 @@ func CutWaiter(key []byte) (name string, ticket uint64, id client.SessionID, ok 
 
 // SessionOf returns the session that an entry is attached to, or nil. Only the keys of locks and
 // elections name their sessions. For other keys, the answer is known only to a caller who can list
-// all sessions: a session's ID is a capability, so nodes reveal it to nobody else.
+// all sessions: nodes reveal their IDs to nobody else.
 func (s *Store) SessionOf(ctx context.Context, e Entry) (session *Session, known bool, err error) {
 	if n, ok := s.live.(*native); ok {
 		return n.sessionOf(ctx, e)

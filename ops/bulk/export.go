@@ -189,6 +189,7 @@ func (e *Exporter) request() func() fetched {
 	o, ctx, c := e.o, e.ctx, e.client
 	req := &kv.Request{
 		Verb: kv.VerbExport, Key: o.Start, End: o.End, Expected: e.cursor, Timestamp: o.At,
+		Expect:          kv.WithMarks,
 		ExpectedVersion: o.After, Limit: kv.ExportLimit(e.pageBytes()),
 	}
 	if !o.OneRange {

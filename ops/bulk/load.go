@@ -41,6 +41,9 @@ type LoadOptions struct {
 	Start, End []byte
 	// Replace also deletes the keys in the span that have no row.
 	Replace bool
+	// Locks makes the keys of locks ordinary rows, for a load that replaces all sessions too.
+	// Otherwise the load neither writes nor deletes them.
+	Locks bool
 	// DryRun only counts.
 	DryRun bool
 	// Keep, if set, is called for each row in order. If it returns true, the row's key is neither
@@ -172,7 +175,7 @@ func (l *loader) prepare(ctx context.Context, row *rows.Row, previous []byte) er
 			Verb: "load", Kind: client.ErrTooLarge,
 			Detail: fmt.Sprintf("the value has %d bytes, and no node accepts more than %d", len(row.Value), kv.MaxFrameBytes/2),
 		}
-	case l.o.Keep != nil && l.o.Keep(*row):
+	case l.o.Keep != nil && l.o.Keep(*row), row.Marks.OfLock() && !l.o.Locks:
 		*row = rows.Row{Key: row.Key, Timestamp: kv.IngestKeep}
 		return nil
 	}
@@ -180,7 +183,7 @@ func (l *loader) prepare(ctx context.Context, row *rows.Row, previous []byte) er
 	// its session. The leader cannot see the attachment, so the row names the attached version. A
 	// key that is attached later is ordered after the load.
 	m, err := l.attached.Find(ctx, row.Key, 0)
-	row.Timestamp = m.Latest
+	row.Timestamp, row.Marks = m.Latest, row.Marks&rows.MarkLock
 	return err
 }
 
@@ -286,6 +289,9 @@ func (l *loader) send(ctx context.Context, p *page, first probed) error {
 		req.Flags |= kv.FlagReplace
 	} else {
 		req.End = append(slices.Clip(part.last), 0) // latch nothing beyond the last row
+	}
+	if l.o.Locks {
+		req.Expect = kv.WithMarks
 	}
 	if l.o.DryRun {
 		req.Flags |= kv.FlagDryRun

@@ -18,6 +18,7 @@ import (
 //	request   Timestamp        the read timestamp; if 0, the leader picks one
 //	          ExpectedVersion  with FlagVersions, the exclusive start of the interval
 //	          Expected         from ExportCursor, to resume within Key
+//	          Expect           WithMarks, or 0
 //	          Limit            the page size in KiB; 0 means MaxScanBytes
 //	response  Timestamp        the read timestamp
 //	          ResumeKey        the start of the rest of the span; End if there is none
@@ -27,7 +28,8 @@ import (
 // VerbIngest writes user keys in one log entry, at one new timestamp. It skips rows that the range
 // already holds, and leaves keys alone that have a version above Timestamp. A repeated or delayed
 // request therefore changes nothing, and needs no write ID. A row that has expired at Timestamp
-// counts as a deletion.
+// counts as a deletion. Unless Expect is WithMarks, it also leaves the keys of locks alone, and
+// ignores the rows that have rows.MarkLock.
 //
 //	request   Timestamp        a timestamp that VerbExport picked for the span just before
 //	          ExpectedVersion  if not 0, keys with a version above it are left alone too
@@ -85,10 +87,11 @@ type IngestCounts struct {
 	Deleted   int64
 	Unchanged int64 // rows that the range already held
 	Newer     int64 // keys that differ, but were left alone because of a newer version
+	Locked    int64 // rows that were not written, because their keys belong to locks
 }
 
-func (c *IngestCounts) fields() [4]*int64 {
-	return [...]*int64{&c.Written, &c.Deleted, &c.Unchanged, &c.Newer}
+func (c *IngestCounts) fields() [5]*int64 {
+	return [...]*int64{&c.Written, &c.Deleted, &c.Unchanged, &c.Newer, &c.Locked}
 }
 
 // Encode returns the counts as the Value of a response.
@@ -103,6 +106,9 @@ func (c IngestCounts) Encode() (data []byte) {
 // It ignores fields that a later release may append.
 func (c *IngestCounts) AddEncoded(data []byte) bool {
 	for _, f := range c.fields() {
+		if f == &c.Locked && len(data) == 0 {
+			break // the previous release does not send it
+		}
 		x, n := binary.Varint(data)
 		if n <= 0 {
 			return false

@@ -37,7 +37,7 @@ import (
 //	 13  checks                        instant 8
 //	 14  ticket 8                      expiry u
 //	 15  others                        row expiries
-//	 16  lifetime u
+//	 16  lifetime u                    row marks
 //	 17  op lifetimes
 //	 18  op adds
 //	 19  op issue times
@@ -52,7 +52,8 @@ import (
 //	descriptors  count(u), each bytes
 //
 // Op lifetimes, op issue times and row expiries are one u for each op or row, and are omitted if
-// all are 0.
+// all are 0. So are row marks, which are one byte for each row. A request with ops has their marks
+// as its expected bytes, in the same form; see marks.go.
 //
 // Request bit 1 has two numbers: 0, and Request.ResponseLimit. Any other first number counts as an
 // unknown field.
@@ -118,6 +119,7 @@ const (
 	respInstant
 	respExpiry
 	respRowExpiries
+	respRowMarks
 
 	respKnown = 1<<iota - 1
 )

@@ -13,6 +13,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 )
 
 // blob generates a random byte string. Empty strings are nil, as they are after decoding.
@@ -26,6 +27,10 @@ func blob(t *rapid.T, name string) []byte {
 
 func drawTime(t *rapid.T) hlc.Timestamp {
 	return hlc.Timestamp(rapid.OneOf(rapid.Just(uint64(0)), rapid.Uint64()).Draw(t, "time"))
+}
+
+func drawMarks(t *rapid.T) rows.Marks {
+	return rows.Marks(rapid.Byte().Draw(t, "marks")) & rows.AllMarks
 }
 
 func drawRequest(t *rapid.T) Request {
@@ -53,7 +58,9 @@ func drawRequest(t *rapid.T) Request {
 			Expect: Expect(rapid.Byte().Draw(t, "expect")),
 			Delete: rapid.Bool().Draw(t, "delete"), Lifetime: Lifetime(drawTime(t)),
 			Issued: drawTime(t),
-			Add:    rapid.Bool().Draw(t, "add")})
+			Add:    rapid.Bool().Draw(t, "add"),
+			Marks:  drawMarks(t), SparesLock: rapid.Bool().Draw(t, "spares")})
+		r.Expected = nil // it carries the marks
 	}
 	r.Lifetime = Lifetime(drawTime(t))
 	r.ResponseLimit = rapid.Uint32().Draw(t, "response limit")
@@ -87,7 +94,7 @@ func drawResponse(t *rapid.T) Response {
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "rows") {
 		r.Rows = append(r.Rows, KeyValue{Key: blob(t, "key"), Value: blob(t, "value"),
-			Version: drawTime(t), Expiry: int64(drawTime(t))})
+			Version: drawTime(t), Expiry: int64(drawTime(t)), Marks: drawMarks(t)})
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "descriptors") {
 		r.Descriptors = append(r.Descriptors, blob(t, "descriptor"))

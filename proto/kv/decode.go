@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 )
 
 // ErrMalformed means that the data is not a valid frame. The stream must be closed, because the
@@ -252,6 +253,7 @@ func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 	}
 	if p&reqOps != 0 {
 		r.Ops = d.ops()
+		r.takeOpMarks()
 	}
 	if p&reqAnchor != 0 {
 		r.Anchor = d.bytes()
@@ -412,6 +414,11 @@ func (d *decoder) response(r *Response) (unknown bool) {
 	if p&respRowExpiries != 0 {
 		for i := range r.Rows {
 			r.Rows[i].Expiry = int64(d.uvarint())
+		}
+	}
+	if p&respRowMarks != 0 {
+		for i := range r.Rows {
+			r.Rows[i].Marks = rows.Marks(d.byte()) & rows.AllMarks
 		}
 	}
 	return p&^uint64(respKnown) != 0

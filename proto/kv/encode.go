@@ -12,7 +12,7 @@ func (r *Request) present() uint64 {
 		when(r.Limit != 0, reqLimit) |
 		when(len(r.End) > 0, reqEnd) |
 		when(r.Expect != 0, reqExpect) |
-		when(len(r.Expected) > 0, reqExpected) |
+		when(len(r.Expected) > 0 || anyOpMarks(r.Ops), reqExpected) |
 		when(r.ExpectedVersion != 0, reqExpectedVersion) |
 		when(len(r.Ops) > 0, reqOps) |
 		when(len(r.Anchor) > 0, reqAnchor) |
@@ -94,7 +94,7 @@ func (r *Request) rareSize(p uint64) (n int) {
 		n++
 	}
 	if p&reqExpected != 0 {
-		n += bytesLen(r.Expected)
+		n += bytesLen(r.expected())
 	}
 	if p&reqExpectedVersion != 0 {
 		n += 8
@@ -191,7 +191,7 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 		dst = append(dst, byte(r.Expect))
 	}
 	if p&reqExpected != 0 {
-		dst = appendBytes(dst, r.Expected)
+		dst = appendBytes(dst, r.expected())
 	}
 	if p&reqExpectedVersion != 0 {
 		dst = appendFixed(dst, r.ExpectedVersion)
@@ -311,7 +311,8 @@ func (r *Response) present() uint64 {
 		when(r.Operation != 0, respOperation) |
 		when(r.Instant != 0, respInstant) |
 		when(r.Expiry != 0, respExpiry) |
-		when(anyExpiry(r.Rows), respRowExpiries)
+		when(anyExpiry(r.Rows), respRowExpiries) |
+		when(anyRowMarks(r.Rows), respRowMarks)
 }
 
 func anyExpiry(rows []KeyValue) bool {
@@ -375,6 +376,9 @@ func (r *Response) bodySize() int {
 		for i := range r.Rows {
 			n += uvarintLen(uint64(r.Rows[i].Expiry))
 		}
+	}
+	if p&respRowMarks != 0 {
+		n += len(r.Rows)
 	}
 	return n
 }
@@ -443,6 +447,11 @@ func (r *Response) appendRare(dst []byte, p uint64) []byte {
 	if p&respRowExpiries != 0 {
 		for i := range r.Rows {
 			dst = binary.AppendUvarint(dst, uint64(r.Rows[i].Expiry))
+		}
+	}
+	if p&respRowMarks != 0 {
+		for i := range r.Rows {
+			dst = append(dst, byte(r.Rows[i].Marks))
 		}
 	}
 	return dst

@@ -20,6 +20,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 )
 
 // Internal key prefixes. Keys below SystemPrefix are local to a node and never routed.
@@ -107,6 +108,8 @@ type Op struct {
 	Expect          Expect
 	Delete          bool
 	Add             bool // adds Value to a counter, as VerbAdd does
+	Marks           rows.Marks
+	SparesLock      bool // fail if the key belongs to a lock; see marks.go
 }
 
 // Check is a key, or the span [Key, End), that must have no version above a read timestamp.
@@ -201,6 +204,7 @@ type KeyValue struct {
 	Value   []byte
 	Version hlc.Timestamp
 	Expiry  int64
+	Marks   rows.Marks
 }
 
 // Response is the result of one request.

@@ -48,6 +48,11 @@ func CutSessionKey(key []byte) (id uint64, attached []byte, ok bool) {
 	return binary.BigEndian.Uint64(key[1:]), key[sessionLen:], true
 }
 
+// IsSessionRow reports whether a key is that of a session's own row.
+func IsSessionRow(key []byte) bool {
+	return len(key) == sessionLen && key[0] == SessionPrefix && !IsRequestRecord(key)
+}
+
 // OfUsers reports whether clients may access a key, which must be a user key or a session key.
 func OfUsers(key []byte) bool {
 	return len(key) > 0 && (key[0] == UserPrefix || key[0] == SessionPrefix)

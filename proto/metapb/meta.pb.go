@@ -2159,10 +2159,13 @@ func (x *ScanHold) GetIdle() bool {
 
 // Session is the record that a client stores for its session.
 type Session struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TtlMillis     uint64                 `protobuf:"varint,1,opt,name=ttl_millis,json=ttlMillis,proto3" json:"ttl_millis,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`       // descriptive only
-	Process       string                 `protobuf:"bytes,3,opt,name=process,proto3" json:"process,omitempty"` // the binary, PID and host of its creator, as that client reported them
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TtlMillis uint64                 `protobuf:"varint,1,opt,name=ttl_millis,json=ttlMillis,proto3" json:"ttl_millis,omitempty"`
+	Name      string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`       // descriptive only
+	Process   string                 `protobuf:"bytes,3,opt,name=process,proto3" json:"process,omitempty"` // the binary, PID and host of its creator, as that client reported them
+	// Who may renew and end it, besides administrators; anyone if empty. The leader sets it, from
+	// version.SessionOwners on.
+	Owner         string `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2214,6 +2217,13 @@ func (x *Session) GetName() string {
 func (x *Session) GetProcess() string {
 	if x != nil {
 		return x.Process
+	}
+	return ""
+}
+
+func (x *Session) GetOwner() string {
+	if x != nil {
+		return x.Owner
 	}
 	return ""
 }
@@ -3869,12 +3879,13 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
 	"\ttimestamp\x18\x03 \x01(\x04R\ttimestamp\x12\x12\n" +
-	"\x04idle\x18\x04 \x01(\bR\x04idle\"V\n" +
+	"\x04idle\x18\x04 \x01(\bR\x04idle\"l\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
-	"\aprocess\x18\x03 \x01(\tR\aprocess\"\xe6\x05\n" +
+	"\aprocess\x18\x03 \x01(\tR\aprocess\x12\x14\n" +
+	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xe6\x05\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +

@@ -89,6 +89,9 @@ type call struct {
 	maxReadBytes int
 	needsTurn    bool // it is a large call of a batch; see membudget.Claim.BeginExecution
 
+	locks     lockCalls
+	inBatchAt int // its index in its batch
+
 	// overwrittenKeys is the value of overwrittenKeysHeader, if the response has it.
 	overwrittenKeys string
 
@@ -345,8 +348,7 @@ func (e callerEnv) Do(ctx context.Context, r *kv.Request) (kv.Response, error) {
 	}
 	r.SetUser(e.caller.Name())
 	response, err := e.Env.Do(ctx, r)
-	response.Rows, _ = kvservice.RedactAttachments(response.Rows, perms)
-	return response, err
+	return screen(r, response, perms), err
 }
 
 func (e callerEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Response, error) {
@@ -359,7 +361,7 @@ func (e callerEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respo
 	}
 	responses, err := e.Env.DoAll(ctx, requests)
 	for i := range responses {
-		responses[i].Rows, _ = kvservice.RedactAttachments(responses[i].Rows, perms)
+		responses[i] = screen(&requests[i], responses[i], perms)
 	}
 	return responses, err
 }

@@ -101,6 +101,9 @@ func (c *call) runGRPC(stream grpc.ServerStream) error {
 	if err == nil {
 		err = c.noteOrigin(metadata.ValueFromIncomingContext(c.ctx, clusterKey))
 	}
+	if err == nil {
+		err = c.noteLockCalls(metadata.ValueFromIncomingContext(c.ctx, lockCallsKey))
+	}
 	if err != nil {
 		return err
 	}

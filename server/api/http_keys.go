@@ -79,6 +79,7 @@ func (h *httpCall) writeKey() (err error) {
 	if err != nil {
 		return err
 	}
+	h.locks = lockCalls{declared: true} // no lock uses this route
 	done, err := h.commitIf(request, lists)
 	if err != nil {
 		return err

@@ -14,6 +14,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 )
 
 // Change is a written version: a value or a deletion.
@@ -23,6 +24,7 @@ type Change struct {
 	Timestamp hlc.Timestamp
 	Expiry    int64
 	Deleted   bool
+	Marks     rows.Marks
 
 	omitted uint32 // stored size of a value that a ChangeIndex omitted
 }
@@ -68,6 +70,7 @@ func AppendChanges(dst []Change, batch []byte) ([]Change, error) {
 		}
 		dst = append(dst, Change{
 			Key: key, Value: v.Value, Timestamp: ts, Expiry: v.Expiry, Deleted: v.Tombstone,
+			Marks: v.Marks,
 		})
 	}
 }
@@ -191,6 +194,7 @@ func (p *ChangePage) Load(it *Iterator) error {
 			return ErrCollected
 		}
 		c.Value, c.Expiry, c.Deleted, c.omitted = bytes.Clone(v.Value), v.Expiry, v.Tombstone, 0
+		c.Marks = v.Marks
 	}
 	return nil
 }
@@ -274,7 +278,7 @@ func (c *changeScan) take(it *pebble.Iterator, key []byte, ts hlc.Timestamp) err
 		}
 		both, n := slices.Concat(e.key, e.version.Value), len(e.key)
 		ch.Key, ch.Value, ch.Deleted = both[:n:n], both[n:], e.version.Tombstone
-		ch.Expiry = e.version.Expiry
+		ch.Expiry, ch.Marks = e.version.Expiry, e.version.Marks
 	}
 	c.list = append(c.list, ch)
 	c.bytes += ch.Bytes()

@@ -26,7 +26,8 @@ type ExportOptions struct {
 	Versions bool
 	After    hlc.Timestamp
 	KeysOnly bool
-	MaxBytes int // the page ends with the row that reaches this size
+	Marks    bool // the rows keep their marks
+	MaxBytes int  // the page ends with the row that reaches this size
 }
 
 // ExportPage is one page of an export. It may have no rows although the span is not done.
@@ -116,6 +117,9 @@ func (p *ExportPage) add(e *entry, o *ExportOptions) {
 	row := rows.Row{
 		Key: e.key, Timestamp: e.version.Timestamp, Expiry: e.version.Expiry,
 		Deleted: e.version.Tombstone,
+	}
+	if o.Marks {
+		row.Marks = e.version.Marks
 	}
 	if !o.KeysOnly {
 		row.Value = e.version.Value

@@ -20,6 +20,9 @@ type IngestOptions struct {
 	Start, End []byte
 	Rows       []byte // packed, with ascending keys from Start; those from End on are ignored
 	Replace    bool
+	// Locks makes the keys of locks ordinary ones, and Marks are the marks that may be stored.
+	Locks bool
+	Marks rows.Marks
 	// Timestamp precedes every attempt of the request. Keys with a version above KeepAfter, which
 	// is at most Timestamp, are left alone.
 	Timestamp, KeepAfter hlc.Timestamp
@@ -32,6 +35,7 @@ type IngestWrite struct {
 	Key, Value []byte // may alias IngestOptions.Rows
 	Expiry     int64
 	Tombstone  bool
+	Marks      rows.Marks
 	Newest     Newest
 }
 
@@ -136,7 +140,7 @@ func (p *ingestPlanner) advance(to []byte) error {
 // compare plans one row. The iterator is at or after its key, and ends up after it.
 func (p *ingestPlanner) compare(row rows.Row) error {
 	if kv.Expired(row.Expiry, p.o.Timestamp) {
-		row = rows.Row{Key: row.Key, Timestamp: row.Timestamp, Deleted: true}
+		row = rows.Row{Key: row.Key, Timestamp: row.Timestamp, Deleted: true, Marks: row.Marks}
 	}
 	if !p.atKey(row.Key) {
 		p.decide(row, Newest{}, nil, 0)
@@ -181,13 +185,18 @@ func (p *ingestPlanner) atKey(key []byte) bool {
 func (p *ingestPlanner) decide(row rows.Row, newest Newest, value []byte, written hlc.Timestamp) {
 	changed := &p.Counts.Written
 	live := newest.Found && !newest.Tombstone && !kv.Expired(newest.Expiry, p.o.Timestamp)
+	marks := kv.MarksOfWrite(row.Key, row.Marks&p.o.Marks, row.Deleted, newest.Marks, live)
 	same := live && bytes.Equal(value, row.Value) && newest.Expiry == row.Expiry &&
-		newest.Timestamp != row.Timestamp
+		newest.Marks == marks && newest.Timestamp != row.Timestamp
 	if row.Deleted {
 		changed, same = &p.Counts.Deleted, !live
 	}
 	switch {
-	case row.Timestamp == kv.IngestKeep:
+	case row.Timestamp == kv.IngestKeep, !p.o.Locks && row.Marks.OfLock():
+	case !p.o.Locks && newest.OfLock():
+		if !row.Deleted {
+			p.Counts.Locked++
+		}
 	case same && newest.Timestamp > p.o.Timestamp:
 		*changed++ // most likely by an earlier attempt
 	case same:
@@ -197,6 +206,6 @@ func (p *ingestPlanner) decide(row rows.Row, newest Newest, value []byte, writte
 	default:
 		*changed++
 		p.Writes = append(p.Writes,
-			IngestWrite{row.Key, row.Value, row.Expiry, row.Deleted, newest})
+			IngestWrite{row.Key, row.Value, row.Expiry, row.Deleted, marks, newest})
 	}
 }

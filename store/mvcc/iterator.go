@@ -8,6 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store/mvcc/gaps"
 )
@@ -23,12 +24,16 @@ type Reader interface {
 type Newest struct {
 	Found      bool
 	Tombstone  bool
+	Marks      rows.Marks
 	Timestamp  hlc.Timestamp
 	Identity   kv.Identity // write ID; its Floor field is not stored
 	Expiry     int64       // 0 for a tombstone
 	KeyBytes   int64       // encoded size
 	ValueBytes int64       // header and value
 }
+
+// OfLock reports whether the key has a value that belongs to a lock or an election.
+func (n *Newest) OfLock() bool { return n.Marks.OfLock() && !n.Tombstone }
 
 // Probe holds the information about a key that is needed to evaluate a write.
 type Probe struct {
@@ -224,6 +229,7 @@ func (e *entry) newest() Newest {
 	return Newest{
 		Found:      true,
 		Tombstone:  e.version.Tombstone,
+		Marks:      e.version.Marks,
 		Timestamp:  e.version.Timestamp,
 		Identity:   e.version.Identity,
 		Expiry:     e.version.Expiry,

@@ -7,6 +7,7 @@ import (
 	"math"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -21,8 +22,10 @@ const (
 	flagOperation   = 1 << 2 // the write ID has a nonzero operation
 	flagExpiry      = 1 << 3
 	flagProvisional = 1 << 4 // reserved for transactions
+	marksShift      = 5      // the next bits are the marks, from version.RowMarks on
 
-	knownFlags = flagTombstone | flagIdentity | flagOperation | flagExpiry
+	knownFlags = flagTombstone | flagIdentity | flagOperation | flagExpiry |
+		byte(rows.AllMarks)<<marksShift
 )
 
 const clientLen = 8
@@ -31,7 +34,8 @@ const clientLen = 8
 // decoded from.
 type Version struct {
 	Timestamp hlc.Timestamp
-	Tombstone bool        // marks a deletion; Value is ignored
+	Tombstone bool // marks a deletion; Value is ignored
+	Marks     rows.Marks
 	Identity  kv.Identity // write ID; its Floor field is not stored
 	Expiry    int64       // when the value expires (see package kv), or 0
 	Value     []byte
@@ -42,7 +46,7 @@ type Version struct {
 func AppendValue(dst []byte, v Version) []byte {
 	at := len(dst)
 	dst = append(dst, 0)
-	var flags byte
+	flags := byte(v.Marks) << marksShift
 	if v.Identity.Client != 0 {
 		flags |= flagIdentity
 		dst = binary.LittleEndian.AppendUint64(dst, v.Identity.Client)
@@ -86,7 +90,7 @@ func DecodeValue(data []byte) (Version, error) {
 		ok = ok && expiry <= math.MaxInt64
 		v.Expiry = int64(expiry)
 	}
-	v.Tombstone = flags&flagTombstone != 0
+	v.Tombstone, v.Marks = flags&flagTombstone != 0, rows.Marks(flags>>marksShift)
 	if !ok || (v.Tombstone && len(rest) != 0) {
 		return Version{}, fmt.Errorf("%w: malformed header in a value of %d bytes with flags %#x",
 			ErrCorrupt, len(data), flags)

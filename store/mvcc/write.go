@@ -41,6 +41,7 @@ func NewestOf(key []byte, v Version) Newest {
 	n := Newest{
 		Found:      true,
 		Tombstone:  v.Tombstone,
+		Marks:      v.Marks,
 		Timestamp:  v.Timestamp,
 		Identity:   v.Identity,
 		Expiry:     v.Expiry,

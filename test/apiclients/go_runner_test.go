@@ -47,7 +47,6 @@ type runner struct {
 
 // holder is a lock or a leadership.
 type holder struct {
-	done    <-chan struct{}
 	check   func(*client.Tx) error
 	release func(context.Context) error
 }
@@ -175,10 +174,6 @@ func (r *runner) run(s step) (result string, err error) {
 		err = r.holders[s.Holder].release(r.ctx)
 	case "check":
 		return r.check(s)
-	case "await_loss":
-		if !waitFor(r.holders[s.Holder].done, time.Minute) {
-			return "still held", nil
-		}
 	default:
 		err = errors.New("unknown step")
 	}
@@ -273,7 +268,7 @@ func (r *runner) lock(s step) (_ string, err error) {
 	if s.Elect {
 		lead, err := recipes.NewElection(r.c, r.key(s.Key)).Campaign(r.ctx, session, nil)
 		if err == nil {
-			r.holders[s.Holder] = holder{lead.Done(), lead.Check, lead.Resign}
+			r.holders[s.Holder] = holder{lead.Check, lead.Resign}
 		}
 		return "ok", err
 	}
@@ -281,7 +276,7 @@ func (r *runner) lock(s step) (_ string, err error) {
 	defer cancel()
 	held, err := recipes.NewMutex(r.c, r.key(s.Key)).Lock(ctx, session)
 	if err == nil {
-		r.holders[s.Holder] = holder{held.Done(), held.Check, held.Unlock}
+		r.holders[s.Holder] = holder{held.Check, held.Unlock}
 	} else if ctx.Err() != nil {
 		return "LOCK_BUSY", session.End(r.ctx)
 	}

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/client/recipes"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/testport"
@@ -178,7 +179,8 @@ func checkAudits(t *testing.T, db *client.Client, after client.Version) {
 	last, err := db.Get(t.Context(), []byte("audit"))
 	check(t, err)
 	var terms []string
-	for batch, err := range db.Watch(t.Context(), []byte("audit"), []byte("b"), client.After(after)) {
+	for batch, err := range db.Watch(t.Context(), []byte("audit"), []byte("b"), client.After(after),
+		func(w *core.Watch) { w.WithLocks = true }) {
 		check(t, err)
 		for _, e := range batch.Events {
 			switch parts := strings.Split(string(e.Key), "/"); {

@@ -247,7 +247,7 @@ func checkBindingsAreKept(s browsed, cl *client.Client) {
 	}
 }
 
-// If an edit detached a holder's key from its session, the lock would be held forever.
+// An edit would take the lock from its holder.
 func checkEditedLockIsReleased(s browsed, root *client.Client) {
 	session, err := root.NewSession(s.Context(), time.Minute)
 	s.check(err)
@@ -256,7 +256,11 @@ func checkEditedLockIsReleased(s browsed, root *client.Client) {
 	key := "app/ann/edited/line/"
 	key += s.list(key, false)[0] // the ticket
 	key += s.list(key, false)[0]
-	s.write(key, browse.Write{Value: []byte("edited")})
+	if _, err := s.open(false).Write(s.Context(), browse.Write{
+		Key: []byte(key), Value: []byte("edited"), Expect: s.get(key).Version,
+	}); !errors.Is(err, client.ErrInvalid) {
+		s.Errorf("an edit of a lock's key returned %v", err)
+	}
 	s.check(session.End(s.Context()))
 	if !s.get(key).Absent {
 		s.Errorf("%s has outlived its session", key)

@@ -169,18 +169,19 @@ func TestLockStopsItsCommandBeforeTheNextHolderStarts(t *testing.T) {
 	ended.wantExit(5)
 }
 
-func TestLockStopsItsCommandWhenItsKeysAreDeleted(t *testing.T) {
+func TestLockStopsItsCommandOnlyWhenItIsBroken(t *testing.T) {
 	long(t)
 	c := startCluster(t, 1)
-	for name, keys := range map[string][]string{"a": {"--prefix", "a/"}, "b": {"b/line"}} {
-		holder := startOnTerminal(t, c, t.TempDir(), "lock", name, "--", "sh", "-c", stubborn)
-		holder.expect("", "pids ")
-		if r := c.Flotilla(append([]string{"kv", "del"}, keys...)...); r.Code != 0 {
-			t.Fatal(r.Stderr)
-		}
-		holder.expect("", `lost lock .* deleted.*"`+name+`/line"`)
-		holder.wantExit(5)
+	holder := startOnTerminal(t, c, t.TempDir(), "lock", "a", "--", "sh", "-c", stubborn)
+	holder.expect("", "pids ")
+	c.wantCode(0, "kv", "del", "--prefix", "a/")
+	if r := c.Flotilla("kv", "del", "a/line"); r.Code == 0 {
+		t.Error("the ticket key was deleted")
 	}
+	c.wantCode(4, "lock", "a", "--no-wait")
+	c.wantCode(0, "locks", "--break", "a")
+	holder.expect("", "lost lock .* broken")
+	holder.wantExit(5)
 }
 
 func parentOf(pid string) int {

@@ -290,7 +290,7 @@ func (l *siteLog) check(s *pairedSite, version client.Version) (lost []int, lost
 		s.t.Fatalf("with a count of %d, the window ends before %d", count, next)
 	}
 	s.poll("the abandoned lock and lease to end", func() error {
-		for row, err := range s.db.Scan(ctx, []byte("lock/line/"), []byte("lock/line0")) {
+		for row, err := range s.db.Scan(ctx, []byte("lock/line/"), []byte("lock/line/9999999999999999999")) {
 			return fmt.Errorf("%q, %v", row.Key, err)
 		}
 		if r, err := kvs.Range(ctx, &pb.RangeRequest{Key: []byte("leased")}); err != nil || r.Count > 0 {

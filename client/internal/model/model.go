@@ -19,6 +19,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -30,6 +31,7 @@ type Version struct {
 	Value    []byte
 	Expiry   int64
 	Deleted  bool
+	Marks    rows.Marks
 	Identity kv.Identity
 }
 
@@ -279,6 +281,7 @@ func (c *Cluster) execute(rg *Range, r *kv.Request, at hlc.Timestamp, out *kv.Re
 			Key: r.Key, Value: r.Value, Expected: r.Expected, Expect: r.Expect,
 			ExpectedVersion: r.ExpectedVersion, Lifetime: r.Lifetime,
 			Delete: r.Verb == kv.VerbDelete || r.Flags&kv.FlagDelete != 0,
+			Marks:  r.Marks(), SparesLock: r.SparesLock(),
 		}
 		c.write(rg, []kv.Op{op}, r.Identity, out)
 	case kv.VerbAdd:
@@ -325,6 +328,9 @@ func (c *Cluster) write(rg *Range, ops []kv.Op, id kv.Identity, out *kv.Response
 			return
 		}
 	}
+	if c.refuseLockKeys(ops, out) {
+		return
+	}
 	newest := rg.Clock
 	for i := range ops {
 		o := &ops[i]
@@ -349,7 +355,7 @@ func (c *Cluster) write(rg *Range, ops []kv.Op, id kv.Identity, out *kv.Response
 		o := &ops[i]
 		c.store(string(o.Key), Version{
 			At: rg.Clock, Value: bytes.Clone(o.Value), Deleted: o.Delete, Identity: id,
-			Expiry: o.Lifetime.Expiry(rg.Clock),
+			Expiry: o.Lifetime.Expiry(rg.Clock), Marks: o.Marks,
 		})
 	}
 	c.Applied[id]++
@@ -363,6 +369,9 @@ func (c *Cluster) add(rg *Range, r *kv.Request, out *kv.Response) {
 	}
 	v, found := c.at(r.Key, hlc.MaxTimestamp)
 	add := kv.Op{Key: r.Key, Value: r.Value, Lifetime: r.Lifetime, Add: true}
+	if add.SparesLock = r.SparesLock(); c.refuseLockKeys([]kv.Op{add}, out) {
+		return
+	}
 	c.write(rg, []kv.Op{add}, r.Identity, out)
 	if out.Code == kv.CodeInvalid {
 		out.Code, out.Found, out.Timestamp, out.Operation = kv.CodeConflict, found, v.At, 0
@@ -371,8 +380,8 @@ func (c *Cluster) add(rg *Range, r *kv.Request, out *kv.Response) {
 	out.Value = v.Value
 }
 
-// evaluate returns the writes with the values and lifetimes that they give their keys. If an
-// addition fails, it fills in the response and returns nil.
+// evaluate returns the writes with the values, marks and lifetimes that they give their keys. If
+// an addition fails, it fills in the response and returns nil.
 func (c *Cluster) evaluate(ops []kv.Op, out *kv.Response) []kv.Op {
 	ops = slices.Clone(ops)
 	for i := range ops {
@@ -382,6 +391,7 @@ func (c *Cluster) evaluate(ops []kv.Op, out *kv.Response) []kv.Op {
 		if found {
 			value = append([]byte{}, v.Value...)
 		}
+		o.Marks = kv.MarksOfWrite(o.Key, o.Marks, o.Delete, v.Marks, found)
 		if o.Lifetime = o.Lifetime.Replacing(v.Expiry, o.Add); o.Add {
 			o.Value, ok = kv.Sum(value, o.Value)
 		}
@@ -472,7 +482,7 @@ func (c *Cluster) scan(r *kv.Request, at hlc.Timestamp, out *kv.Response) {
 			}
 			return
 		}
-		row := kv.KeyValue{Key: []byte(k), Version: v.At, Expiry: v.Expiry}
+		row := kv.KeyValue{Key: []byte(k), Version: v.At, Expiry: v.Expiry, Marks: v.Marks}
 		if r.Flags&kv.FlagKeysOnly == 0 {
 			row.Value = v.Value
 		}
@@ -496,6 +506,12 @@ func (c *Cluster) deleteRange(rg *Range, r *kv.Request, out *kv.Response) {
 			break
 		}
 		v, found := c.at([]byte(k), hlc.MaxTimestamp)
+		if v.Marks.OfLock() {
+			if found && v.At <= r.Timestamp && c.isFreeLock(k, page.End) {
+				c.store(k, Version{At: at, Deleted: true, Marks: rows.MarkLock})
+			}
+			continue
+		}
 		if !found && v.Identity.Client == r.Identity.Client &&
 			v.Identity.Sequence == r.Identity.Sequence {
 			out.Count++ // deleted by an earlier attempt

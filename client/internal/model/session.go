@@ -2,6 +2,7 @@ package model
 
 import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -41,7 +42,8 @@ func (c *Cluster) EndSession(id uint64) bool {
 	}
 	for k := range ends {
 		c.Holder([]byte(k)).Clock = at
-		c.Keys[k] = append(c.Keys[k], Version{At: at, Deleted: true})
+		v, _ := c.at([]byte(k), hlc.MaxTimestamp)
+		c.store(k, Version{At: at, Deleted: true, Marks: v.Marks & rows.MarkLock})
 	}
 	return true
 }

@@ -161,7 +161,7 @@ func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
 			return
 		}
 	}
-	if held == len(r.Ops) {
+	if held == len(r.Ops) || c.refuseLockKeys(r.Ops, out) {
 		return
 	}
 	for i := range r.Ops {
@@ -183,7 +183,9 @@ func (c *Cluster) lock(rg *Range, r *kv.Request, out *kv.Response) {
 		identity.Operation += uint32(i)
 		c.locks[string(o.Key)] = &lock{
 			id: id, anchor: string(r.Anchor), at: rg.Clock, lifetime: o.Lifetime,
-			write: Version{Value: bytes.Clone(o.Value), Deleted: o.Delete, Identity: identity},
+			write: Version{
+				Value: bytes.Clone(o.Value), Deleted: o.Delete, Marks: o.Marks, Identity: identity,
+			},
 		}
 	}
 }

@@ -186,6 +186,7 @@ func (c *Cluster) changes(x *watch, upto hlc.Timestamp, out *kv.Response) {
 		}
 		out.Rows = append(out.Rows, kv.KeyValue{
 			Key: []byte(ch.key), Value: bytes.Clone(ch.Value), Version: ch.At, Expiry: ch.Expiry,
+			Marks: ch.Marks,
 		})
 	}
 }

@@ -99,9 +99,15 @@ func without(q query, args []string) query {
 
 // keys lists the keys with a prefix. If there are too many, it lists their next segments, like
 // directories, and skips over the keys of each segment.
-func keys(ctx context.Context, c *client.Client, prefix string) (all []Candidate) {
+func keys(ctx context.Context, c *client.Client, prefix string) []Candidate {
+	return keysWith(ctx, c, prefix, client.KeysOnly())
+}
+
+func keysWith(
+	ctx context.Context, c *client.Client, prefix string, with client.ScanOption,
+) (all []Candidate) {
 	start, end := []byte(prefix), client.PrefixEnd([]byte(prefix))
-	page, err := scanKeys(ctx, c, start, end, maxCandidates)
+	page, err := scanKeys(ctx, c, start, end, maxCandidates, with)
 	if errors.Is(err, client.ErrDenied) {
 		return grantedPrefixes(ctx, c)
 	}
@@ -112,7 +118,7 @@ func keys(ctx context.Context, c *client.Client, prefix string) (all []Candidate
 		return all
 	}
 	// The last key keeps the common prefix of the list correct if the limits cut it short.
-	last, _ := scanKeys(ctx, c, start, end, 1, client.Reverse())
+	last, _ := scanKeys(ctx, c, start, end, 1, with, client.Reverse())
 	for len(page) > 0 && len(all) < maxCandidates {
 		next := shorten(page[0], len(prefix), keySeparators)
 		all = append(all, next)
@@ -124,7 +130,7 @@ func keys(ctx context.Context, c *client.Client, prefix string) (all []Candidate
 		}
 		skip, _ := slices.BinarySearchFunc(page, start, bytes.Compare)
 		if page = page[skip:]; len(page) == 0 {
-			page, _ = scanKeys(ctx, c, start, end, maxCandidates)
+			page, _ = scanKeys(ctx, c, start, end, maxCandidates, with)
 		}
 	}
 	for _, key := range last {
@@ -170,7 +176,7 @@ func grantedPrefixes(ctx context.Context, c *client.Client) (all []Candidate) {
 
 // locks lists the names of locks among the keys; see recipes.Mutex.
 func locks(ctx context.Context, c *client.Client, prefix string) (all []Candidate) {
-	for _, k := range keys(ctx, c, prefix) {
+	for _, k := range keysWith(ctx, c, prefix, ops.WithLockKeys()) {
 		if name, ok := strings.CutSuffix(k.Value, "/line"); ok {
 			all = append(all, Candidate{Value: name})
 		} else if k.Partial {

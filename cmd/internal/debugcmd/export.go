@@ -163,6 +163,7 @@ func liveRows(ctx context.Context, in *store.Inspection, sp store.Span) rows.Ite
 	next, stop := iter.Pull2(func(yield func(rows.Row, error) bool) {
 		unreadable, err := in.Versions(sp, false, func(key []byte, v mvcc.Version) error {
 			row := rows.Row{Key: key, Value: v.Value, Timestamp: v.Timestamp, Expiry: v.Expiry}
+			row.Marks = v.Marks
 			if !v.Tombstone && backedUp(key) && !yield(row, nil) {
 				return errLimit
 			}

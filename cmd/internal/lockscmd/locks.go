@@ -2,6 +2,7 @@
 package lockscmd
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"time"
@@ -17,7 +18,7 @@ import (
 
 // Command returns the locks command.
 func Command(a *cli.App) *cobra.Command {
-	var inHex bool
+	var inHex, breaks bool
 	cmd := &cobra.Command{
 		Use:   "locks [PREFIX]",
 		Short: "List locks and elections with their holders and waiters",
@@ -26,19 +27,22 @@ with PREFIX. This covers "flotilla lock", the Go client's recipes, and etcd lock
 keyspaces. A transaction's locks are brief; "flotilla slow" shows the requests that waited for them.
 
 A lock is released when its holder dies. If a live holder never releases it, stop that process, or
-end its session with "flotilla session end SESSION". In a keyspace, revoke the holder's lease with
-"etcdctl lease revoke LEASE". Either also releases the holder's other locks, and the holder may keep
-working until its next keep-alive.
+pass the lock on with --break NAME. "flotilla session end SESSION", and in a keyspace "etcdctl lease
+revoke LEASE", release all locks of the holder. It may keep working until its next keep-alive.
 
 A time with ≤ includes the holder's wait for the lock. At most 200 locks are listed, each with its
 first 20 waiters.`,
 		Example: `  flotilla locks
-  flotilla locks jobs/ -o json`,
+  flotilla locks jobs/ -o json
+  flotilla locks --break jobs/nightly`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			prefix, err := cli.ParseKey(strings.Join(args, ""), inHex)
 			if err != nil {
 				return err
+			}
+			if breaks {
+				return breakLock(cmd.Context(), a, prefix)
 			}
 			ctx := ops.AsObserver(cmd.Context())
 			c, release, err := a.Acquire(ctx)
@@ -56,7 +60,30 @@ first 20 waiters.`,
 		},
 	}
 	cmd.Flags().BoolVar(&inHex, "hex", false, "read PREFIX in hex (for binary names)")
+	cmd.Flags().BoolVar(&breaks, "break", false, "take the lock or election whose whole name is PREFIX from its holder")
 	return cmd
+}
+
+func breakLock(ctx context.Context, a *cli.App, name []byte) error {
+	if len(name) == 0 {
+		return cli.Usagef("--break needs the name of a lock: flotilla locks --break NAME")
+	}
+	c, release, err := a.Acquire(ctx)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
+	defer cancel()
+	if err := errors.Join(observe.BreakLock(ctx, c, name), release()); err != nil {
+		return err
+	}
+	if a.IsJSON() {
+		return a.PrintJSON(struct {
+			Broken bool `json:"broken"`
+		}{true})
+	}
+	a.Logf("OK  took %q from its holder", name)
+	return nil
 }
 
 func printLocks(a *cli.App, report *observe.Locks) error {

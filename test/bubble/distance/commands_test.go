@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
 var _ = register("commands",
@@ -77,7 +78,8 @@ var _ = register("commands",
 			prefix, sessions := c.holdLocks(n)
 			return func() {
 				c.flotilla("", append([]string{"session", "end"}, sessions...)...)
-				c.equal("the keys", c.keysOf(c.site.Client().ScanPrefix(c.ctx, []byte(prefix+"0/line/"))), "[]")
+				c.equal("the keys", c.keysOf(
+					c.site.Client().ScanPrefix(c.ctx, []byte(prefix+"0/line/"), ops.WithLockKeys())), "[]")
 			}
 		},
 	},

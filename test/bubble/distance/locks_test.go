@@ -215,7 +215,7 @@ func TestADistantClientKeepsItsLock(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		c.must(db.Txn(c.ctx, held.Check))
 		c.must(held.EndSession(c.ctx))
-		c.equal("the keys", len(c.keysOf(db.ScanPrefix(c.ctx, []byte("lock")))), 0)
+		c.equal("the keys", len(c.keysOf(db.ScanPrefix(c.ctx, []byte("lock"), ops.WithLockKeys()))), 0)
 	})
 }
 

@@ -1,0 +1,33 @@
+package model
+
+import (
+	"slices"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// refuseLockKeys reports whether a write must spare a key of a lock, and fills in the response.
+func (c *Cluster) refuseLockKeys(ops []kv.Op, out *kv.Response) bool {
+	at := slices.IndexFunc(ops, func(o kv.Op) bool {
+		v, found := c.at(o.Key, hlc.MaxTimestamp)
+		return o.SparesLock && found && v.Marks.OfLock()
+	})
+	if at >= 0 {
+		*out = kv.Response{
+			ID: out.ID, Code: kv.CodeInvalid, Message: kv.SparedLockMessage, Operation: uint32(at + 1),
+		}
+	}
+	return at >= 0
+}
+
+// isFreeLock reports whether a key is the ticket key of a lock that lies below end, and has no
+// holder.
+func (c *Cluster) isFreeLock(key string, end []byte) bool {
+	waiters := &kv.Request{Key: []byte(key + "/"), End: []byte(key + "0")}
+	return kv.IsTicketKey([]byte(key)) && string(waiters.End) <= string(end) &&
+		!slices.ContainsFunc(c.inSpan(waiters), func(k string) bool {
+			_, found := c.at([]byte(k), hlc.MaxTimestamp)
+			return found && kv.IsWaiterKey([]byte(k))
+		})
+}

@@ -1,0 +1,62 @@
+package api
+
+import (
+	"bytes"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/friend"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// lockCallsHeader lists the calls of a request that are a lock's or an election's own, by their
+// indexes in the batch, or is "none". They mark their keys, and the other calls must spare such
+// keys; see proto/kv/marks.go. It is a header because the previous release refuses unknown fields.
+// That release's locks do not send it, so a commit without it may write any key. Nor do those that
+// applications have written after its manual, which leaves their spans open; see lockCalls.reveal.
+const (
+	lockCallsHeader = "Flotilla-Lock-Calls"
+	lockCallsKey    = "flotilla-lock-calls" // in gRPC metadata
+)
+
+// lockCalls is a parsed lockCallsHeader.
+type lockCalls struct {
+	declared bool
+	indexes  []int // in ascending order
+}
+
+// noteLockCalls takes the values of a request's lockCallsHeader.
+func (c *call) noteLockCalls(values []string) error {
+	for _, v := range values {
+		if c.locks.declared = true; v == "none" {
+			continue
+		}
+		for text := range strings.SplitSeq(v, ",") {
+			i, err := strconv.Atoi(strings.TrimSpace(text))
+			if err != nil || i < 0 || i >= maxBatchCalls || len(c.locks.indexes) == maxBatchCalls {
+				return invalidf("%s is %.80q: give none, or the indexes of calls, such as 0,3", lockCallsHeader, v)
+			}
+			c.locks.indexes = append(c.locks.indexes, i)
+		}
+	}
+	slices.Sort(c.locks.indexes)
+	return nil
+}
+
+// reveal reports whether a span that begins at start includes the keys of locks, even if it is not
+// kv.WithinLock. A lock that missed the other waiters would have two holders.
+func (l lockCalls) reveal(start []byte) bool {
+	return !l.declared && bytes.Contains(start, []byte(kv.TicketKeySuffix))
+}
+
+// apply tells the transaction of the call with an index what it may do to the keys of locks.
+func (l lockCalls) apply(tx *client.Tx, index int) {
+	internal := friend.Static[client.Client]()
+	if _, own := slices.BinarySearch(l.indexes, index); own {
+		internal.WriteLock(tx)
+	} else if !l.declared {
+		internal.ReplaceLocks(tx)
+	}
+}
