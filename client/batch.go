@@ -18,6 +18,7 @@ type Op struct {
 	op   kv.Op
 
 	replacesLock bool // see DeleteLockOp
+	conditions   int  // the options that have set a condition; op holds only the last
 }
 
 // GetOp returns an operation that reads a key. It is valid in a Batch and in either branch of an
@@ -36,10 +37,25 @@ func DeleteOp(key []byte, opts ...CompareOption) Op {
 }
 
 func newOp(op kv.Op, opts []CompareOption) Op {
+	conditions := 0
 	for _, o := range opts {
-		o(&op)
+		before := op.Expect
+		op.Expect = kv.ExpectNothing
+		if o(&op); op.Expect == kv.ExpectNothing {
+			op.Expect = before
+		} else {
+			conditions++
+		}
 	}
-	return Op{op: op}
+	return Op{op: op, conditions: conditions}
+}
+
+// check returns an error unless the operation can honor all of its options.
+func (o *Op) check(verb string) error {
+	if o.conditions > 1 {
+		return invalidOption(verb, o.op.Key, "a write has at most one condition: to check several, use Client.If")
+	}
+	return checkLifetime(verb, o.op.Key, &o.op)
 }
 
 // versionOp reads a key's version without its value.
@@ -65,7 +81,7 @@ func (o *Op) name() string {
 func (o *Op) request() (kv.Request, error) {
 	k, err := internalKey(o.name(), o.op.Key)
 	if err == nil {
-		err = checkLifetime(o.name(), o.op.Key, &o.op)
+		err = o.check(o.name())
 	}
 	if err != nil {
 		return kv.Request{}, err
@@ -106,9 +122,10 @@ type OpResult struct {
 }
 
 // Batch runs independent operations concurrently, so that they share round trips. The batch is not
-// atomic, and the operations run in no particular order. Result i belongs to ops[i].
+// atomic. Operations on the same key run one after another, in the given order, and all others in no
+// particular order. Result i belongs to ops[i].
 func (c *Client) Batch(ctx context.Context, ops []Op) []OpResult {
-	return batch(ctx, liveEnv{c}, ops, 0)
+	return orderedBatch(ctx, liveEnv{c}, ops)
 }
 
 // batch runs operations concurrently. Reads use the timestamp at, or return current data if it is
@@ -187,7 +204,7 @@ func (c *Client) Atomic(ctx context.Context, writes []Op) (Version, error) {
 		}
 		k, err := internalKey(verb, w.op.Key)
 		if err == nil {
-			err = checkLifetime(verb, w.op.Key, &w.op)
+			err = w.check(verb)
 		}
 		if err != nil {
 			return 0, err

@@ -1,11 +1,43 @@
 package client
 
 import (
+	"bytes"
 	"context"
 
 	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
+
+// FromStart returns the start of a span that begins with the first key.
+func FromStart() []byte { return []byte{0} }
+
+// ToEnd returns the end of a span that extends through the last key. It sorts after every key.
+func ToEnd() []byte { return bytes.Repeat([]byte{0xff}, MaxKeyBytes+1) }
+
+func isToEnd(end []byte) bool { return len(end) > MaxKeyBytes && PrefixEnd(end) == nil }
+
+// DeleteRange deletes the keys in [start, end) that exist in a snapshot taken after the call
+// begins, and returns how many it deleted. With an empty bound it fails with [ErrInvalid]. To leave
+// a side open, pass [FromStart] or [ToEnd]:
+//
+//	n, err := c.DeleteRange(ctx, client.FromStart(), []byte("m"))
+//
+// The deletion proceeds in key order and is not atomic. If ctx ends partway, the error is
+// [ErrUnknownOutcome], and the count includes only keys that are known to be deleted.
+func (c *Client) DeleteRange(ctx context.Context, start, end []byte) (int64, error) {
+	deleted, _, err := c.DeleteRangeSnapshot(ctx, start, end)
+	return deleted, err
+}
+
+// DeletePrefix is [Client.DeleteRange] for the keys that begin with prefix, which must not be
+// empty.
+func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (int64, error) {
+	start, end, err := prefixBounds(prefix)
+	if err != nil {
+		return 0, err
+	}
+	return c.DeleteRange(ctx, start, end)
+}
 
 // DeleteRangeSnapshot is [Client.DeleteRange], and also returns the version of its snapshot. Every
 // deleted key has its last value at that version, so a read with [AtVersion] or a restore can get
@@ -21,7 +53,7 @@ func (r internalClient) DeleteRange(
 	ctx context.Context, start, end []byte, progress func(keys uint64),
 ) (deleted int64, before Version, err error) {
 	const verb = "delete range"
-	if err := checkBounds(r.c.options.strictBounds, start, end); err != nil {
+	if err := checkBounds(start, end); err != nil {
 		return 0, 0, err
 	}
 	lo, hi, err := internalSpan(verb, start, end)
@@ -49,13 +81,61 @@ func (e progressEnv) Do(ctx context.Context, request *kv.Request) (kv.Response, 
 	return e.c.do(ctx, request, e.progress)
 }
 
-// checkBounds implements [WithStrictBounds].
-func checkBounds(strict bool, start, end []byte) error {
-	if !strict || len(start) > 0 && len(end) > 0 {
+// checkBounds refuses an empty bound, which may be only the value of a missing key.
+func checkBounds(start, end []byte) error {
+	if len(start) > 0 && len(end) > 0 {
 		return nil
 	}
-	return &Error{
-		Verb: "delete range", Kind: ErrInvalid,
-		Detail: "a bound is empty, which would delete every key on that side: pass both bounds, or use a client without WithStrictBounds",
+	return invalidOption("delete range", nil, "a bound is empty: to delete every key on that side, pass FromStart() or ToEnd(), or use DeletePrefix")
+}
+
+// prefixBounds returns the bounds of a prefix's deletion.
+func prefixBounds(prefix []byte) (start, end []byte, err error) {
+	if len(prefix) == 0 {
+		return nil, nil, invalidOption("delete range", nil, "the prefix is empty: to delete every key, pass FromStart() and ToEnd() to DeleteRange")
 	}
+	if end = PrefixEnd(prefix); end == nil {
+		end = ToEnd()
+	}
+	return prefix, end, nil
+}
+
+// DeleteRange buffers the deletion of all keys in [start, end), and returns their number. The
+// bounds are those of [Client.DeleteRange], which has no limit, but is not atomic.
+//
+// It scans the span, so a concurrent write to it is a conflict. If the keys exceed [MaxTxnWrites],
+// it stops and fails the transaction with [ErrTooLarge]. After any error, the transaction cannot
+// commit.
+func (tx *Tx) DeleteRange(start, end []byte) (deleted int, err error) {
+	if err := checkBounds(start, end); err != nil {
+		return 0, tx.abort(err)
+	}
+	for row, err := range tx.Scan(start, end, KeysOnly()) {
+		if err != nil {
+			return 0, tx.abort(err)
+		}
+		tx.Delete(row.Key)
+		if err := tx.failure(); err != nil {
+			return 0, err
+		}
+		deleted++
+	}
+	return deleted, nil
+}
+
+// DeletePrefix is [Tx.DeleteRange] for the keys that begin with prefix, which must not be empty.
+func (tx *Tx) DeletePrefix(prefix []byte) (deleted int, err error) {
+	start, end, err := prefixBounds(prefix)
+	if err != nil {
+		return 0, tx.abort(err)
+	}
+	return tx.DeleteRange(start, end)
+}
+
+// abort keeps the transaction from committing, and returns err.
+func (tx *Tx) abort(err error) error {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	tx.fail(err)
+	return err
 }

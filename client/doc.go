@@ -18,7 +18,7 @@
 //
 //   - Single keys: [Client.Get], [Client.Put], [Client.Delete], [Client.CompareAndSwap] and the
 //     counter [Client.Add].
-//   - Many keys: [Client.Scan], [Client.DeleteRange] and [Client.Batch].
+//   - Many keys: [Client.Scan], [Client.DeleteRange], [Client.DeletePrefix] and [Client.Batch].
 //   - Atomic updates: [Client.Atomic] within one range, [Client.If] and [Client.Txn] across ranges,
 //     and [Client.Begin] for callers that retry by themselves.
 //   - Several reads at one snapshot: [Client.View].

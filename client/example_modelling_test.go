@@ -118,25 +118,27 @@ func Example_queue() {
 	// Output: done/resize
 }
 
-// Follow a log with a watch, which delivers entries in the order of their commits.
+// Follow a log with a watch, which delivers entries in the order of their versions.
 func Example_followLog() {
 	ctx, c, done := example()
 	defer done()
-	position, err := c.Put(ctx, []byte("log/start"), nil)
-	check(err)
-	_, err = c.Put(ctx, []byte("log/any-unique-key"), []byte("paid"))
+	var position client.Position
+	for _, err := range c.ScanPrefix(ctx, []byte("log/"), client.ReportPosition(&position)) {
+		check(err)
+	}
+	_, err := c.Put(ctx, []byte("log/any-unique-key"), []byte("paid"))
 	check(err)
 	for batch, err := range c.WatchPrefix(ctx, []byte("log/"), client.After(position)) {
 		check(err)
 		for _, e := range batch.Events {
 			fmt.Printf("%s\n", e.Value)
 		}
-		position = batch.Version // store this with the effects of the batch
+		position = batch.Position // store this with the effects of the batch
 		if len(batch.Events) > 0 {
 			break
 		}
 	}
-	fmt.Println(position != 0)
+	fmt.Println(position != "")
 	// Output:
 	// paid
 	// true

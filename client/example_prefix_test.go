@@ -63,7 +63,7 @@ func ExampleClient_WatchKey() {
 	_, _ = c.Put(ctx, []byte("config/other"), []byte("not reported"))
 	_, _ = c.Put(ctx, []byte("config"), []byte("2"))
 
-	for batch, err := range c.WatchKey(ctx, []byte("config"), client.After(version)) {
+	for batch, err := range c.WatchKey(ctx, []byte("config"), client.AfterVersion(version)) {
 		if err != nil {
 			panic(err)
 		}

@@ -8,7 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 )
 
-// An application that saves batch.Version can resume where it stopped.
+// An application that saves batch.Position can resume where it stopped.
 func ExampleClient_Watch() {
 	s, err := clienttest.New(3)
 	if err != nil {
@@ -22,11 +22,18 @@ func ExampleClient_Watch() {
 	}
 	defer c.Close() //nolint:errcheck // nothing is kept
 
-	version, _ := c.Put(ctx, []byte("user/7"), []byte("Ada"))
+	_, _ = c.Put(ctx, []byte("user/7"), []byte("Ada"))
+	var position client.Position
+	for row, err := range c.ScanPrefix(ctx, []byte("user/"), client.ReportPosition(&position)) {
+		if err != nil {
+			panic(err)
+		}
+		fmt.Printf("%s %q\n", row.Key, row.Value)
+	}
 	_, _ = c.Put(ctx, []byte("user/7"), []byte("Grace"))
 	_, _ = c.Delete(ctx, []byte("user/7"))
 
-	for batch, err := range c.Watch(ctx, []byte("user/"), []byte("user0"), client.After(version)) {
+	for batch, err := range c.Watch(ctx, []byte("user/"), []byte("user0"), client.After(position)) {
 		if err != nil {
 			panic(err)
 		}
@@ -38,6 +45,7 @@ func ExampleClient_Watch() {
 		}
 	}
 	// Output:
+	// user/7 "Ada"
 	// user/7 "Grace" deleted: false
 	// user/7 "" deleted: true
 }

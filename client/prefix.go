@@ -9,8 +9,8 @@ import (
 )
 
 // PrefixEnd returns the end of the span of keys that begin with prefix, for [Client.Scan],
-// [Tx.Scan], [Client.Watch] and [Client.DeleteRange]. If no key follows that span, it returns nil,
-// which those methods take as unbounded. An empty prefix therefore selects all keys.
+// [Tx.Scan] and [Client.Watch]. If no key follows that span, it returns nil, which those methods
+// take as unbounded. An empty prefix therefore selects all keys.
 func PrefixEnd(prefix []byte) []byte { return kv.PrefixEnd(prefix) }
 
 // ScanPrefix is [Client.Scan] for the keys that begin with prefix.

@@ -11,9 +11,9 @@ import (
 )
 
 // AtVersion reads the snapshot at version v instead of the current data. The call fails with
-// [ErrTooOld] if that snapshot has been garbage collected, and with [ErrInvalid] if v is in the
+// [ErrTooOld] if that snapshot has been garbage collected, and with [ErrInvalid] if v is 0 or in the
 // future.
-func AtVersion(v Version) ReadOption { return readTime{version: v} }
+func AtVersion(v Version) ReadOption { return readTime{version: v, versioned: true} }
 
 // AtTime reads the snapshot at time t, according to the cluster's clocks. It includes all writes up
 // to the end of that millisecond, and repeating the read returns the same data.
@@ -38,10 +38,11 @@ func Stale(d time.Duration) ReadOption { return readTime{stale: d} }
 
 // readTime selects a read's snapshot; the zero value means the present. The last option given wins.
 type readTime struct {
-	version Version
-	time    time.Time
-	timed   bool // true if the time field is set
-	stale   time.Duration
+	version   Version
+	versioned bool // true if the caller has given the version, even if it is 0
+	time      time.Time
+	timed     bool // true if the time field is set
+	stale     time.Duration
 }
 
 func (m readTime) applyGet(g *readTime) { *g = m }
@@ -71,6 +72,8 @@ func (c *Client) readTimestamp(
 	}
 	now := c.present()
 	switch {
+	case m.versioned && m.version == 0:
+		err = errors.New("the version is 0, like that of a missing key: to read current data, omit AtVersion")
 	case m.timed:
 		clock := c.clusterClock(ctx)
 		if at, err = timestampOf(m.time); err == nil {

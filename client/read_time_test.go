@@ -43,7 +43,7 @@ func TestFutureVersionIsRejected(t *testing.T) {
 		if !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("%v ahead: %v", d, err)
 		}
-		for _, err := range c.Watch(t.Context(), nil, nil, client.After(ahead(d))) {
+		for _, err := range c.Watch(t.Context(), nil, nil, client.AfterVersion(ahead(d))) {
 			if !errors.Is(err, client.ErrInvalid) {
 				t.Errorf("a watch from %v ahead: %v", d, err)
 			}

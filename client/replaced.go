@@ -39,9 +39,8 @@ const clusterKey = "flotilla-cluster"
 
 var errOtherCluster = errors.New("the node belongs to another cluster")
 
-// ClusterID returns the ID of the client's cluster, as in "flotilla status -o json". Store it with
-// any [Version] that outlives the client, and discard the version if a later client has another ID.
-// After a promotion or a restore, that version may cover writes that the new cluster lacks.
+// ClusterID returns the ID of the client's cluster, as in "flotilla status -o json". A [Version] is
+// valid only in the cluster that issued it, so a [Position] includes the ID.
 func (c *Client) ClusterID() string { return fmt.Sprintf("%016x", c.directory.clusterID()) }
 
 // isForeign reports whether an error means that the node belongs to another cluster.

@@ -44,6 +44,8 @@ type scan struct {
 
 	pageTimeout time.Duration // 0 if only the context's deadline applies
 	snapshot    *Version      // if not nil, receives the snapshot's version
+	position    *Position     // if not nil, receives the snapshot's position
+	cluster     uint64        // for position
 }
 
 // Rows are copied out of their page into blocks of these sizes, so that a key or value that the
@@ -96,7 +98,8 @@ func (c *Client) Scan(
 			yield(KeyValue{}, err)
 			return
 		}
-		s := scan{lo: lo, hi: hi, held: kv.Check{Key: lo, End: hi}, withLocks: kv.WithinLock(lo, hi)}
+		s := scan{lo: lo, hi: hi, held: kv.Check{Key: lo, End: hi}, cluster: c.txns.cluster}
+		s.withLocks = kv.WithinLock(lo, hi)
 		for _, o := range opts {
 			o.applyScan(&s)
 		}
@@ -214,6 +217,9 @@ func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool
 	}
 	if s.snapshot != nil {
 		*s.snapshot = Version(s.at)
+	}
+	if s.position != nil {
+		*s.position = positionOf(s.cluster, s.at)
 	}
 	for i := range r.Rows {
 		row := &r.Rows[i]

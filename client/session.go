@@ -341,7 +341,7 @@ func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
 	const verb = "put"
 	k, err := internalKey(verb, key)
 	if err == nil {
-		err = s.Err()
+		err = tx.checkSession(s, key)
 	}
 	if err == nil && len(key) > maxAttachedKey {
 		err = &Error{Verb: verb, Key: bytes.Clone(key), Kind: ErrTooLarge, Detail: fmt.Sprintf(

@@ -72,7 +72,7 @@ func TestKeyIsDeletedWithItsSession(t *testing.T) {
 		}
 		var gone []string
 		versions := map[client.Version]bool{}
-		for batch, err := range c.Watch(ctx, nil, nil, client.After(before)) {
+		for batch, err := range c.Watch(ctx, nil, nil, client.AfterVersion(before)) {
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -125,7 +125,7 @@ func TestSessionExpiresOnlyWithoutKeepAlives(t *testing.T) {
 			t.Fatal(err)
 		}
 		<-s.Done()
-		for batch, err := range other.Watch(t.Context(), nil, nil, client.After(version)) {
+		for batch, err := range other.Watch(t.Context(), nil, nil, client.AfterVersion(version)) {
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -442,7 +442,7 @@ func TestExpiredSessionsAreDeletedTogether(t *testing.T) {
 			t.Fatalf("%d keys are left, want 00/0 and 03/0", len(left))
 		}
 		endedAt, commits, deleted := map[string]client.Version{}, map[client.Version]bool{}, 0
-		for batch, err := range c.Watch(ctx, nil, nil, client.After(before)) {
+		for batch, err := range c.Watch(ctx, nil, nil, client.AfterVersion(before)) {
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -534,7 +534,7 @@ func TestAnOversizedSessionDeletesNoKeyBeforeItsExtension(t *testing.T) {
 				t.Fatal(err)
 			}
 			var deleted []client.Version
-			for b, err := range c.Watch(t.Context(), []byte("1"), []byte("5"), client.After(before)) {
+			for b, err := range c.Watch(t.Context(), []byte("1"), []byte("5"), client.AfterVersion(before)) {
 				if err != nil {
 					t.Fatal(err)
 				}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"math"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -30,11 +31,12 @@ func TTL(d time.Duration) CompareOption {
 }
 
 // ExpiresAt is like [TTL], for a fixed time. A value that is written after that time has already
-// expired. The zero time means no expiry, so passing [Result.Expires] keeps a key's expiry.
+// expired. With the zero time, the write fails with [ErrInvalid]; see [CopyExpiry].
 func ExpiresAt(t time.Time) CompareOption {
 	var lifetime kv.Lifetime
 	switch {
 	case t.IsZero():
+		lifetime = zeroTime
 	case t.Before(time.UnixMilli(1)):
 		lifetime = kv.Until(-1) // out of range
 	case t.After(time.UnixMilli(kv.MaxExpiry)):
@@ -43,6 +45,19 @@ func ExpiresAt(t time.Time) CompareOption {
 		lifetime = kv.Until(t.UnixMilli())
 	}
 	return func(o *kv.Op) { o.Lifetime = lifetime }
+}
+
+// zeroTime is the lifetime of ExpiresAt with the zero time. No other option has it, and it is out of
+// range.
+const zeroTime = kv.Lifetime(math.MaxUint64)
+
+// CopyExpiry gives a written value the expiry of one that was read. expires is the Expires of a
+// [Result], a [KeyValue] or an [Event], which is zero if that value never expires.
+func CopyExpiry(expires time.Time) CompareOption {
+	if expires.IsZero() {
+		return func(o *kv.Op) { o.Lifetime = 0 }
+	}
+	return ExpiresAt(expires)
 }
 
 // KeepTTL makes a written value expire when the value that it replaces would have. If the key is
@@ -133,6 +148,9 @@ func lifetimeOf(verb string, key []byte, opts []CompareOption) (kv.Lifetime, err
 }
 
 func checkLifetime(verb string, key []byte, op *kv.Op) error {
+	if op.Lifetime == zeroTime {
+		return invalidOption(verb, key, "ExpiresAt has the zero time: omit it for a value that never expires, or use CopyExpiry to pass on the expiry of a key")
+	}
 	if err := op.Lifetime.Check(op.Delete); err != nil {
 		return invalidOption(verb, key, err.Error())
 	}

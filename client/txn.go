@@ -72,9 +72,8 @@ func (c *Client) Txn(ctx context.Context, f func(tx *Tx) error) error {
 type txnRunner struct {
 	env      plumbing.Env
 	clientID uint64
+	cluster  uint64 // the cluster's ID, for positions
 	readSets readSets
-
-	strictBounds bool // see WithStrictBounds
 }
 
 // Txn implements Client.Txn. The two-phase commit itself is in client/core/txn.go.
@@ -179,7 +178,8 @@ func (c *txnRunner) present() (ts hlc.Timestamp) {
 const txnVerb = "transaction"
 
 // Tx is one attempt of a transaction; see [Client.Txn]. It is safe for concurrent use, but is valid
-// only until the transaction's function returns.
+// only until the transaction's function returns. After that, methods that return an error fail with
+// [ErrInvalid]. The others, such as [Tx.Put], panic if the attempt went on to commit without them.
 type Tx struct {
 	c        *txnRunner
 	ctx      context.Context
@@ -293,7 +293,7 @@ func (tx *Tx) fix(at hlc.Timestamp) {
 }
 
 // Put buffers a write until the transaction commits. An invalid key or value makes [Client.Txn]
-// fail. Writes made after the transaction's function has returned are ignored.
+// fail.
 func (tx *Tx) Put(key, value []byte) { tx.put(key, value, 0) }
 
 func (tx *Tx) put(key, value []byte, lifetime kv.Lifetime) {
@@ -310,29 +310,6 @@ func (tx *Tx) own(value []byte) []byte {
 
 // Delete buffers a deletion until the transaction commits. The key need not exist.
 func (tx *Tx) Delete(key []byte) { tx.write("delete", key, kv.Op{Delete: true}) }
-
-// DeleteRange buffers the deletion of all keys in [start, end), and returns their number. It scans
-// the span, so a concurrent write to it is a conflict. If the keys exceed [MaxTxnWrites], it stops
-// and fails the transaction with [ErrTooLarge]. [Client.DeleteRange] has no limit, but is not
-// atomic. After any error, the transaction cannot commit.
-func (tx *Tx) DeleteRange(start, end []byte) (deleted int, err error) {
-	if err := checkBounds(tx.c.strictBounds, start, end); err != nil {
-		tx.set(kv.Op{}, err)
-		return 0, err
-	}
-	for row, err := range tx.Scan(start, end, KeysOnly()) {
-		if err != nil {
-			tx.set(kv.Op{}, err)
-			return 0, err
-		}
-		tx.Delete(row.Key)
-		if err := tx.failure(); err != nil {
-			return 0, err
-		}
-		deleted++
-	}
-	return deleted, nil
-}
 
 // failure returns why the transaction cannot commit, or nil.
 func (tx *Tx) failure() error {
@@ -357,8 +334,11 @@ func (tx *Tx) set(op kv.Op, err error) {
 
 func (tx *Tx) setLocked(op kv.Op, err error) {
 	if tx.ended {
-		// the attempt has ended and may already have committed, so ignore the write rather than
-		// fail
+		// A failed attempt writes nothing anyway, and its goroutines may outlive it. Any other may
+		// already have committed, so no error is left that could report the lost write.
+		if tx.err == nil {
+			panic(errTxEnded())
+		}
 		return
 	}
 	if err != nil {
@@ -458,4 +438,18 @@ func (tx *Tx) end(err error) *core.Commit {
 		return cmp.Or(bytes.Compare(a.Key, b.Key), bytes.Compare(a.End, b.End))
 	})
 	return t
+}
+
+// checkSession returns an error unless the transaction can still attach a key to s.
+func (tx *Tx) checkSession(s *Session, key []byte) error {
+	tx.mu.Lock()
+	ended := tx.ended
+	tx.mu.Unlock()
+	switch {
+	case ended:
+		return errTxEnded()
+	case s == nil:
+		return tx.abort(invalidOption("put", key, "the session is nil: to write a key without a session, use Put"))
+	}
+	return s.Err()
 }

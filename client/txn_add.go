@@ -41,7 +41,7 @@ func (tx *Tx) Add(key []byte, delta int64, opts ...CompareOption) {
 
 // errKeepAndAdd refuses two writes to an internal key whose expiry no single write can express.
 func errKeepAndAdd(k []byte) error {
-	return invalidOption("add", k[1:], "a transaction cannot combine KeepTTL and an Add with a TTL on one key: read the key, and pass its expiry to ExpiresAt")
+	return invalidOption("add", k[1:], "a transaction cannot combine KeepTTL and an Add with a TTL on one key: read the key, and pass its expiry to CopyExpiry")
 }
 
 // addTo returns the sum of two decimal integers. A nil value counts as 0.

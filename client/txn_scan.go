@@ -17,13 +17,14 @@ func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, 
 			yield(KeyValue{}, err)
 			return
 		}
-		s := scan{lo: lo, hi: hi, withLocks: kv.WithinLock(lo, hi)}
+		s := scan{lo: lo, hi: hi, withLocks: kv.WithinLock(lo, hi), cluster: tx.c.cluster}
 		for _, o := range opts {
 			o.applyScan(&s)
 		}
-		// ignore snapshot options: with Stale, page would fall back to current data if the snapshot
-		// were too old
-		s.readTime = readTime{}
+		if s.readTime != (readTime{}) {
+			yield(KeyValue{}, invalidOption("scan", nil, "a transaction or view reads only its own snapshot: omit AtVersion, AtTime and Stale, or use Client.Scan"))
+			return
+		}
 		own, err := tx.ownWrites(&s)
 		if err != nil {
 			yield(KeyValue{}, err)

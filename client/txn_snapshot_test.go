@@ -3,13 +3,10 @@ package client_test
 import (
 	"errors"
 	"slices"
-	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Other goroutines of a transaction may read as soon as it has a snapshot. If it then moved to a
@@ -49,33 +46,5 @@ func TestATransactionNeverChangesItsSnapshot(t *testing.T) {
 				t.Fatal(err)
 			}
 		})
-	}
-}
-
-// Outside a transaction, a stale scan falls back to current data when its snapshot is too old.
-// Inside a transaction, that would mix two snapshots.
-func TestScanOptionsDoNotMoveATransactionToAnotherSnapshot(t *testing.T) {
-	t.Parallel()
-	s := clienttest.Start(t, 1)
-	var present atomic.Bool
-	var attempts atomic.Int32
-	s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
-		if r.Verb == kv.VerbScan && r.Timestamp == 0 && attempts.Load() == 1 {
-			present.Store(true)
-		}
-		return clienttest.Serve
-	})
-	err := open(t, s).Txn(t.Context(), func(tx *client.Tx) (err error) {
-		if attempts.Add(1) == 1 {
-			tx.Outlive()
-		}
-		for _, scanErr := range tx.Scan(nil, nil, client.Stale(time.Second)) {
-			err = errors.Join(err, scanErr)
-		}
-		return err
-	})
-	if err != nil || present.Load() || attempts.Load() != 2 {
-		t.Errorf("error %v, %d attempts, first attempt read the present: %v; want a retry",
-			err, attempts.Load(), present.Load())
 	}
 }

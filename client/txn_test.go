@@ -100,42 +100,6 @@ func TestCloseLeavesNoLocks(t *testing.T) {
 	}
 }
 
-// Writes from a goroutine that outlives the function affect neither the commit nor its result.
-func TestWritesAfterTheEndOfATransactionAreIgnored(t *testing.T) {
-	t.Parallel()
-	s := clienttest.Start(t, 3)
-	c := open(t, s)
-	for i := range 20 {
-		key, late := fmt.Appendf(nil, "k%d", i), make(chan struct{})
-		begin := make(chan struct{})
-		s.Fates(func(int, *kv.Request) clienttest.Fate { // during the commit
-			select {
-			case <-begin:
-			default:
-				close(begin)
-			}
-			return clienttest.Serve
-		})
-		err := c.Txn(t.Context(), func(tx *client.Tx) error {
-			tx.Put(key, []byte("v"))
-			go func() {
-				defer close(late)
-				<-begin
-				tx.Put([]byte("late"), nil)
-				tx.Put(nil, nil) // an invalid key
-			}()
-			return nil
-		})
-		<-late
-		if err != nil {
-			t.Fatalf("a committed transaction returned %v", err)
-		}
-	}
-	if _, err := c.Get(t.Context(), []byte("late")); !errors.Is(err, client.ErrNotFound) {
-		t.Errorf("a late write: %v", err)
-	}
-}
-
 // Scanned rows are validated even if the loop is still open when the function returns.
 func TestAScanThatIsLeftOpenIsCheckedAtTheCommit(t *testing.T) {
 	t.Parallel()

@@ -106,13 +106,11 @@ func (c *Client) Delete(ctx context.Context, key []byte) (Version, error) {
 func (c *Client) CompareAndSwap(
 	ctx context.Context, key, expected, value []byte, opts ...CompareOption,
 ) (Version, error) {
-	op := kv.Op{Expect: kv.ExpectValue, Expected: expected, Value: value}
-	for _, o := range opts {
-		o(&op)
-	}
-	if err := checkLifetime("cas", key, &op); err != nil {
+	write := newOp(kv.Op{Key: key, Expect: kv.ExpectValue, Expected: expected, Value: value}, opts)
+	if err := write.check("cas"); err != nil {
 		return 0, err
 	}
+	op := &write.op
 	request := kv.Request{
 		Verb: kv.VerbCompareAndSwap, Expect: op.Expect, ExpectedVersion: op.ExpectedVersion,
 		Expected: bytes.Clone(op.Expected), Value: bytes.Clone(op.Value), Lifetime: op.Lifetime,
@@ -181,17 +179,6 @@ func (c *Client) write(
 	return Version(r.Timestamp), nil
 }
 
-// DeleteRange deletes the keys in [start, end) that exist in a snapshot taken after the call
-// begins, and returns how many it deleted. An empty start or end leaves that side unbounded,
-// unless the client has [WithStrictBounds].
-//
-// The deletion proceeds in key order and is not atomic. If ctx ends partway, the error is
-// [ErrUnknownOutcome], and the count includes only keys that are known to be deleted.
-func (c *Client) DeleteRange(ctx context.Context, start, end []byte) (int64, error) {
-	deleted, _, err := c.DeleteRangeSnapshot(ctx, start, end)
-	return deleted, err
-}
-
 // internalSpan converts the bounds of a span to internal keys.
 func internalSpan(verb string, start, end []byte) (lo, hi []byte, err error) {
 	for _, key := range [][]byte{start, end} {
@@ -201,7 +188,7 @@ func internalSpan(verb string, start, end []byte) (lo, hi []byte, err error) {
 		}
 	}
 	lo = kv.UserKey(make([]byte, 0, len(start)+1), start)
-	if len(end) == 0 {
+	if len(end) == 0 || isToEnd(end) {
 		return lo, []byte{kv.EndPrefix}, nil
 	}
 	return lo, kv.UserKey(make([]byte, 0, len(end)+1), end), nil

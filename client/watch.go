@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -23,41 +22,38 @@ type Event struct {
 // Batch is one result of [Client.Watch]: all changes of one or more versions, in order. If Events
 // is empty, nothing has changed up to Version.
 type Batch struct {
-	Version Version // resume with After(Version)
-	Events  []Event
+	Position Position // resume with After(Position)
+	Version  Version  // all changes up to it have been delivered; see [AtVersion]
+	Events   []Event
 }
 
 // WatchOption is an option for [Client.Watch].
 type WatchOption func(*core.Watch)
 
-// After starts a watch with the first change after version v, which may come from an earlier
-// [Batch] or from any read or write. By default a watch starts at the present.
-func After(v Version) WatchOption { return func(w *core.Watch) { w.After = hlc.Timestamp(v) } }
-
 // Unordered yields changes as soon as they arrive, without waiting for other ranges. Changes are
 // then ordered only per key, and those of one version may be split across batches. Resuming from a
-// batch's Version misses nothing, but may repeat some changes.
+// batch's Position misses nothing, but may repeat some changes.
 func Unordered() WatchOption { return func(w *core.Watch) { w.Unordered = true } }
 
 // Watch yields every change to the keys in [start, end) exactly once, in version order. An empty
 // start or end leaves that side unbounded. To watch a single key k, use append(k, 0) as the end.
 //
-//	for batch, err := range c.Watch(ctx, start, end, client.After(version)) {
+//	for batch, err := range c.Watch(ctx, start, end, client.After(position)) {
 //		if err != nil {
 //			return err
 //		}
 //		for _, e := range batch.Events { ... }
-//		version = batch.Version
+//		position = batch.Position
 //	}
 //
 // The first batch is empty, and confirms that every change after its Version will be delivered. To
-// mirror a span, scan it with [AtVersion] at that version, and then apply the events. While nothing
-// changes, an empty batch with a newer Version arrives every few seconds.
+// mirror a span, scan it with [ReportPosition], and watch after that position. While nothing
+// changes, an empty batch with a newer Position arrives every few seconds.
 //
 // A watch survives splits, merges, moves and leader changes. It continues until the caller breaks
 // out of the loop, or ends with an error, for example when ctx ends. [ErrTooOld] means that the
 // changes have been garbage collected, which can also happen to a slow reader: read the keys again,
-// and watch from that version.
+// and watch from that scan's position.
 func (c *Client) Watch(
 	ctx context.Context, start, end []byte, opts ...WatchOption,
 ) iter.Seq2[Batch, error] {
@@ -74,7 +70,7 @@ func (c *Client) Watch(
 				yield(Batch{}, failure("watch", start, r, cause))
 				return
 			}
-			if !yield(batchOf(got), nil) {
+			if !yield(batchOf(c.txns.cluster, got), nil) {
 				return
 			}
 		}
@@ -99,10 +95,13 @@ func (c *Client) startWatch(
 	for _, o := range opts {
 		o(w)
 	}
-	now := c.present()
-	ahead := time.Duration(w.After.Wall()-now.Wall()) * time.Millisecond
-	if now != 0 && ahead > maxLead {
-		return nil, nil, readTimeError("watch", start, inFuture(ahead))
+	if w.Validate != nil {
+		if err := w.Validate(c.txns.cluster); err != nil {
+			return nil, nil, err
+		}
+	}
+	if _, _, err := c.readTimestamp(ctx, readTime{version: Version(w.After)}); err != nil {
+		return nil, nil, readTimeError("watch", start, err)
 	}
 	cause := c.start(ctx, func(k *core.Core, now time.Duration) { k.StartWatch(now, w) })
 	if cause != nil {
@@ -146,8 +145,11 @@ func (c *Client) takeRows(
 	return ok, r, nil
 }
 
-func batchOf(got core.Batch) Batch {
-	b := Batch{Version: Version(got.Version), Events: make([]Event, 0, len(got.Changes))}
+func batchOf(cluster uint64, got core.Batch) Batch {
+	b := Batch{
+		Position: positionOf(cluster, got.Version), Version: Version(got.Version),
+		Events: make([]Event, 0, len(got.Changes)),
+	}
 	for i := range got.Changes {
 		ch := &got.Changes[i]
 		key, _ := kv.StripUserKey(ch.Key)

@@ -152,18 +152,23 @@ func keyHistory(k keysRequest) (any, error) {
 // writeKey has no unconditional form: without expect, the key must not exist.
 func writeKey(k keysRequest) (any, error) {
 	var w struct {
-		Value     hexBytes `json:"value_hex"`
-		Expect    uint64   `json:"expect,string"`
-		RestoreAt uint64   `json:"restore_at,string"`
-		Delete    bool     `json:"delete"`
-		Detach    bool     `json:"detach"`
+		Value     *hexBytes `json:"value_hex"`
+		Expect    uint64    `json:"expect,string"`
+		RestoreAt uint64    `json:"restore_at,string"`
+		Delete    bool      `json:"delete"`
+		Detach    bool      `json:"detach"`
 	}
 	if err := ReadJSON(k.Request, &w); err != nil {
 		return nil, err
 	}
-	version, err := k.store.Write(k.Context(), browse.Write{
-		Key: k.key, Value: w.Value, Expect: w.Expect, RestoreAt: w.RestoreAt,
-		Delete: w.Delete, Detach: w.Detach,
-	})
+	write := browse.Write{
+		Key: k.key, Expect: w.Expect, RestoreAt: w.RestoreAt, Delete: w.Delete, Detach: w.Detach,
+	}
+	if w.Value != nil {
+		write.Value = *w.Value
+	} else if w.RestoreAt == 0 && !w.Delete {
+		return nil, Errorf(http.StatusBadRequest, "the write has no value: give value_hex, restore_at or delete")
+	}
+	version, err := k.store.Write(k.Context(), write)
 	return map[string]string{"version": strconv.FormatUint(version, 10)}, err
 }

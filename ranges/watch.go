@@ -57,7 +57,14 @@ func (t *Table) Watch(req *kv.Request, wake func()) *Watch {
 		w.refuse(resp)
 		return w
 	}
-	// Advance the clock, so that all later writes are above the watch's position.
+	// A caller can make up any position, and adopting a future one would expire keys early. The
+	// client retries until the clock has reached it. It never waits for a position from its own
+	// responses, because its frames carry a stamp at or above those.
+	if req.Timestamp.Wall() > max(t.cfg.Clock.Peek().Wall(), t.cfg.Physical.Wall()) {
+		w.refuse(t.versionError(req.Timestamp, hlc.ErrTooFarAhead))
+		return w
+	}
+	// Advance the logical clock, so that all later writes are above the watch's position.
 	if err := t.cfg.Clock.Update(req.Timestamp); err != nil {
 		w.refuse(t.versionError(req.Timestamp, err))
 		return w

@@ -61,7 +61,7 @@ func TestScarceMemoryLosesAndRepeatsNothing(t *testing.T) {
 			})
 		}
 		group.Go(func() error {
-			for b, err := range db.Watch(ctx, key, nil, client.After(began)) {
+			for b, err := range db.Watch(ctx, key, nil, client.AfterVersion(began)) {
 				for _, e := range b.Events {
 					seen[i] = append(seen[i], uint64(e.Version))
 				}

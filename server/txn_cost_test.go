@@ -81,7 +81,7 @@ func TestTransactionsAtAndPastTheirLimits(t *testing.T) {
 	_, err := c.Put(ctx, []byte("one more"), nil)
 	noErrors(t, err)
 	err = c.Txn(ctx, func(tx *client.Tx) error {
-		_, _ = tx.DeleteRange(nil, nil) // ignoring the error must not commit a part
+		_, _ = tx.DeleteRange(client.FromStart(), client.ToEnd()) // ignoring the error commits no part
 		return nil
 	})
 	if _, gone := c.Get(ctx, manyKey(0)); !errors.Is(err, client.ErrTooLarge) || gone != nil {

@@ -348,7 +348,7 @@ func TestTheLargestTransactionReachesAWatcherInOneBatch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for batch, err := range c.Watch(ctx, []byte("k"), []byte("l"), client.After(before)) {
+	for batch, err := range c.Watch(ctx, []byte("k"), []byte("l"), client.AfterVersion(before)) {
 		if n := len(batch.Events); n == keys {
 			return
 		} else if n > 0 || err != nil {

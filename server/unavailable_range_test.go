@@ -164,7 +164,7 @@ func (o *outage) watchExpiry(ctx context.Context, key string) error {
 	if err != nil {
 		return err
 	}
-	for batch, err := range o.c.WatchKey(ctx, []byte(key), client.After(v)) {
+	for batch, err := range o.c.WatchKey(ctx, []byte(key), client.AfterVersion(v)) {
 		if err != nil || len(batch.Events) > 0 {
 			return err
 		}

@@ -150,7 +150,7 @@ func TestAFullNodeRedirectsWatchesOfRangesThatItDoesNotLead(t *testing.T) {
 		handover.Step(time.Since(began))
 		return !leads(full)
 	})
-	for _, err := range db.WatchKey(ctx, []byte("k"), client.After(version)) {
+	for _, err := range db.WatchKey(ctx, []byte("k"), client.AfterVersion(version)) {
 		noErrors(t, err)
 		break
 	}

@@ -240,7 +240,7 @@ func (t *Tail) checkLaterLosses(ctx context.Context, all []format.Timeline) erro
 	promotions, err := t.Backup.Promotions(ctx)
 	for _, next := range all {
 		if err == nil && next > t.Timeline && promotions[next] == promotions[t.Timeline] {
-			return fmt.Errorf("%w at %s, so this list is incomplete: the log continues with --after %d, and flotilla restore --out exports the old primary's last state, with the writes in between", ErrTimelineEnded, timeOf(t.At), uint64(next))
+			return fmt.Errorf("%w at %s, so this list is incomplete: the log continues with --after-version %d, and flotilla restore --out exports the old primary's last state, with the writes in between", ErrTimelineEnded, timeOf(t.At), uint64(next))
 		}
 	}
 	return err

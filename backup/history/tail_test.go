@@ -60,7 +60,7 @@ func TestTailNeverSkipsOrRepeats(t *testing.T) {
 			prepare: func(t *Tail) error { return t.Backup.WritePromotion(ctx, 1, 25) }},
 		"base backup at the log's end":    {files: []file{{10, 20}}, prepare: baseAt(20), end: 20},
 		"base backup after the log's end": {files: []file{{10, 20}}, prepare: baseAt(21), end: 20, err: "log"},
-		"lost writes in a newer timeline": {files: []file{{10, 20}}, end: 20, err: "--after 50",
+		"lost writes in a newer timeline": {files: []file{{10, 20}}, end: 20, err: "--after-version 50",
 			prepare: func(t *Tail) error {
 				t.PastPromotion = true
 				_, err := t.Backup.WriteLog(ctx, 50, 50, 60, rows.FromSlice(nil))

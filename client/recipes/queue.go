@@ -137,7 +137,7 @@ func (q *Queue) TakeUpTo(ctx context.Context, n int) ([][]byte, error) {
 
 // wait blocks until an item is added after the given version.
 func (q *Queue) wait(ctx context.Context, after client.Version) error {
-	for batch, err := range q.c.Watch(ctx, q.items, q.end(), client.After(after)) {
+	for batch, err := range q.c.Watch(ctx, q.items, q.end(), client.AfterVersion(after)) {
 		if errors.Is(err, client.ErrTooOld) {
 			return nil // the changes are gone, so the caller checks again
 		}

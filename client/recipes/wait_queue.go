@@ -193,7 +193,7 @@ func (l *waitQueue) list(
 
 // changed blocks until a key in the span changes after the given version.
 func (l *waitQueue) changed(ctx context.Context, start, end []byte, after client.Version) error {
-	for b, err := range l.c.Watch(ctx, start, end, client.After(after), client.Unordered()) {
+	for b, err := range l.c.Watch(ctx, start, end, client.AfterVersion(after), client.Unordered()) {
 		if errors.Is(err, client.ErrTooOld) {
 			return nil // something may have changed, so the caller checks again
 		}

@@ -56,7 +56,7 @@ func (d *Datastore) Batch(context.Context) (ds.Batch, error) {
 	return &batch{d, map[ds.Key]client.Op{}}, nil
 }
 
-// batch keeps only the last write to each key, because client.Batch has no order.
+// batch keeps only the last write to each key.
 type batch struct {
 	d   *Datastore
 	ops map[ds.Key]client.Op

@@ -124,17 +124,21 @@ func (p *demo) run(ctx context.Context, endpoints []string) error {
 }
 
 // plan stores the jobs in the cluster, and returns the version at which they were written.
-func (p *demo) plan(ctx context.Context, s *Scheduler, names []string) (client.Version, error) {
-	var last *client.Tx
-	err := s.c.Txn(ctx, func(tx *client.Tx) (err error) {
-		last = tx
+func (p *demo) plan(ctx context.Context, s *Scheduler, names []string) (client.Position, error) {
+	var noRuns client.Position
+	for _, err := range s.c.Scan(ctx, s.key("run", ""), s.key("run", "\xff"),
+		client.ReportPosition(&noRuns)) {
+		if err != nil {
+			return "", err
+		}
+	}
+	return noRuns, s.c.Txn(ctx, func(tx *client.Tx) (err error) {
 		for _, name := range names {
 			job := Job{Every: p.every, Due: time.Now(), Times: p.times}
 			err = errors.Join(err, put(tx, s.key("job", name), job))
 		}
 		return err
 	})
-	return last.Version(), err
 }
 
 // start runs a scheduler in a child process and restarts it if it dies, like a process supervisor.
@@ -187,7 +191,7 @@ func (p *demo) start(
 
 // follow watches the job runs and prints them, until it has seen the given number of runs. It also
 // kills the leader periodically.
-func (p *demo) follow(ctx context.Context, s *Scheduler, after client.Version, runs int) error {
+func (p *demo) follow(ctx context.Context, s *Scheduler, after client.Position, runs int) error {
 	term, inTerm := int64(0), 0
 	for b, err := range s.c.Watch(ctx, s.key("run", ""), s.key("run", "\xff"), client.After(after)) {
 		if err != nil {

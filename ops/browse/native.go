@@ -134,7 +134,7 @@ func (n *native) replay(ctx context.Context, key []byte, after, upto uint64) (la
 	if n.unchangedSince(ctx, key, after) {
 		return last, nil
 	}
-	for batch, err := range n.c.WatchKey(ctx, key, client.After(client.Version(after))) {
+	for batch, err := range n.c.WatchKey(ctx, key, client.AfterVersion(client.Version(after))) {
 		if err != nil {
 			return Entry{}, err
 		}
@@ -179,7 +179,7 @@ func (n *native) write(ctx context.Context, w Write) (uint64, error) {
 		if session != nil {
 			return n.writeAttached(ctx, w, session.ID)
 		}
-		opts = append(opts, client.ExpiresAt(current.Expires))
+		opts = append(opts, client.CopyExpiry(current.Expires))
 	}
 	v, err := n.c.CompareAndSwap(ctx, w.Key, nil, w.Value, opts...)
 	if errors.Is(err, client.ErrConflict) {

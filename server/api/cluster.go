@@ -28,10 +28,10 @@ func formatCluster(id uint64) string { return fmt.Sprintf("%016x", id) }
 func (c *call) noteOrigin(values []string) error {
 	for _, v := range values {
 		id, err := strconv.ParseUint(v, 16, 64)
-		if v != "" && err != nil {
+		if err != nil {
 			return invalidf("%s is %q: send it as a response returned it, or omit it", clusterHeader, v)
 		}
-		c.foreign = c.foreign || v != "" && id != c.s.cfg.Cluster
+		c.foreign = c.foreign || id != c.s.cfg.Cluster
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"bytes"
 	"cmp"
 
 	"github.com/flotilla-kv/flotilla/client/plumbing"
@@ -12,8 +13,8 @@ import (
 )
 
 func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeResponse, error) {
-	if start, end := boundsOf(r.Span); r.All != (len(start) == 0 && len(end) == 0) {
-		return nil, invalidf("give either a span with a start, an end or a prefix, or set all to delete every key")
+	if err := checkSides(r); err != nil {
+		return nil, err
 	}
 	span, err := internalSpan(r.Span)
 	if err == nil {
@@ -45,6 +46,32 @@ func (c *call) deleteRange(r *apipb.DeleteRangeRequest) (*apipb.DeleteRangeRespo
 		Deleted:  uint64(resp.Count),
 		Snapshot: uint64(cmp.Or(resp.Timestamp, c.s.cfg.Now())), // an empty span reaches no range
 	}, nil
+}
+
+// checkSides returns an error unless a deletion says where it begins and ends. Protobuf cannot tell
+// an omitted bound from an empty one, and a read's rules would widen the deletion for both.
+func checkSides(r *apipb.DeleteRangeRequest) error {
+	start, end, prefix := r.Span.GetStart(), r.Span.GetEnd(), r.Span.GetPrefix()
+	sided := len(start)+len(end) > 0 || r.FromStart || r.ToEnd
+	switch {
+	case r.All && (sided || len(prefix) > 0):
+		return invalidf("all deletes every key: send it without a span, from_start and to_end")
+	case r.All, !sided && len(prefix) > 0:
+		return nil
+	case len(start)+len(end)+len(prefix) == 0:
+		return invalidf("the span is empty: give a prefix, or a start and an end, or set all to delete every key")
+	case len(start) > 0 && r.FromStart, len(end) > 0 && r.ToEnd:
+		return invalidf("a side is both bounded and open: give either start or from_start, and either end or to_end")
+	case len(start) == 0 && !r.FromStart:
+		return invalidf("start is empty or missing: give it, or set from_start to delete from the first key on")
+	// The keys from 0xff... on are exactly those with that prefix, which has no end.
+	case len(end) == 0 && !r.ToEnd && (len(start) == 0 || kv.PrefixEnd(start) != nil):
+		return invalidf("end is empty or missing: give it, or set to_end to delete through the last key")
+	case len(start) > 0 && !bytes.HasPrefix(start, prefix),
+		len(end) > 0 && !bytes.HasPrefix(end, prefix) && !bytes.Equal(end, kv.PrefixEnd(prefix)):
+		return invalidf("a bound is outside the prefix %.80q: bounds are full keys, so begin them with the prefix", prefix)
+	}
+	return nil
 }
 
 // deletePages runs a range deletion for as long as it makes progress.

@@ -12,6 +12,7 @@
 //   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
 //   - batch.go, batch_shared.go, batch_decode.go: many reads and commits in one request
 //   - grpc.go, http.go, http_keys.go, http_text.go, json.go: the transports
+//   - http_base64.go, http_missing.go: mistakes in JSON that protojson would accept
 //   - cluster.go: versions that another cluster has issued
 //   - browser.go: the guards against web pages
 //   - memory.go: what a call reserves from the node's budget

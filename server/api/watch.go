@@ -8,6 +8,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server/kvservice"
 	"github.com/flotilla-kv/flotilla/server/membudget"
@@ -145,7 +146,7 @@ func (w *openWatch) batches(ctx context.Context) iter.Seq2[client.Batch, error] 
 
 // configure is a client.WatchOption.
 func (w *openWatch) configure(inner *core.Watch) {
-	client.After(client.Version(w.request.After))(inner)
+	inner.After = hlc.Timestamp(w.request.After)
 	inner.User, inner.WithLocks = w.call.caller.Name(), w.call.locks.reveal(inner.Start)
 	inner.Window, inner.Reserve = w.window.size(), w.buffered.reserve
 	inner.MaxBytes = w.call.s.cfg.Memory.Largest() / 4 * 3 // and one more response

@@ -56,7 +56,7 @@ class Runner {
   mark() { this.marked = this.last; }
   async scan(s) { return (await this.rows(s)).map((row) => this.pair(row)).join(" "); }
   async count(s) { return `${(await this.rows(s)).length}`; }
-  async delete_range(s) { return (await call("DeleteRange", { span: this.span(s) })).deleted; }
+  async delete_range(s) { return (await call("DeleteRange", { span: this.span(s), to_end: !s.end })).deleted; }
   async start_session() { this.session = (await call("CreateSession", { ttl_ms: 60000 })).session; }
 
   async end_session() {

@@ -147,7 +147,7 @@ func (r *runner) run(s step) (result string, err error) {
 		err = r.session.End(r.ctx)
 	case "get":
 		got, err := r.c.Get(r.ctx, r.key(s.Key),
-			client.AtVersion(map[bool]client.Version{true: r.mark}[s.AtMark]))
+			map[bool][]client.GetOption{true: {client.AtVersion(r.mark)}}[s.AtMark]...)
 		return "=" + textOf(got.Value) + map[bool]string{false: " expires"}[got.Expires.IsZero()], err
 	case "scan", "count":
 		opts := []client.ScanOption{client.WithLimit(s.Limit)}
@@ -236,7 +236,7 @@ func (r *runner) copy(s step) (string, error) {
 func (r *runner) watch(s step) (string, error) {
 	var all []string
 	start, end := r.span(s)
-	for batch, err := range r.c.Watch(r.ctx, start, end, client.After(r.mark)) {
+	for batch, err := range r.c.Watch(r.ctx, start, end, client.AfterVersion(r.mark)) {
 		for _, e := range batch.Events {
 			if all = append(all, r.pair(e.Key, e.Value)); e.Deleted {
 				all[len(all)-1] = textOf(e.Key[len(r.prefix):]) + " deleted"

@@ -179,7 +179,7 @@ func checkAudits(t *testing.T, db *client.Client, after client.Version) {
 	last, err := db.Get(t.Context(), []byte("audit"))
 	check(t, err)
 	var terms []string
-	for batch, err := range db.Watch(t.Context(), []byte("audit"), []byte("b"), client.After(after),
+	for batch, err := range db.Watch(t.Context(), []byte("audit"), []byte("b"), client.AfterVersion(after),
 		func(w *core.Watch) { w.WithLocks = true }) {
 		check(t, err)
 		for _, e := range batch.Events {

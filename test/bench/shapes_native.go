@@ -203,7 +203,7 @@ func putBesideWatches(f *fixture) step {
 	f.b.must(inParallel(f.n, shapeBatch, func(user int) error {
 		opened := make(chan error, 1)
 		f.watchers.Go(func() {
-			for _, err := range f.native.WatchPrefix(f.ctx, inbox(user), client.After(before)) {
+			for _, err := range f.native.WatchPrefix(f.ctx, inbox(user), client.AfterVersion(before)) {
 				select {
 				case opened <- err:
 				default:
@@ -234,7 +234,7 @@ func resumeWatch(f *fixture) step {
 		if err != nil {
 			return 0, err
 		}
-		for batch, err := range f.native.WatchPrefix(f.ctx, f.key(""), client.After(position)) {
+		for batch, err := range f.native.WatchPrefix(f.ctx, f.key(""), client.AfterVersion(position)) {
 			if position = batch.Version; err != nil || position >= written {
 				return 1, err
 			}

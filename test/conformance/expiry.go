@@ -67,7 +67,7 @@ func expiryIsWatched(t *testing.T, c *client.Client, key []byte) {
 		t.Fatal(err)
 	}
 	var events []client.Event
-	for batch, err := range c.Watch(ctx, key, end, client.After(v-1)) {
+	for batch, err := range c.Watch(ctx, key, end, client.AfterVersion(v-1)) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -20,7 +20,7 @@ func Watches(t *testing.T, c *client.Client) {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	begin := put(ctx, t, c, "watch/a", "before")
-	batches := follow(ctx, t, c, "watch/", "watch0", client.After(begin))
+	batches := follow(ctx, t, c, "watch/", "watch0", client.AfterVersion(begin))
 	for i := range 30 {
 		k := fmt.Sprintf("watch/%c", 'a'+i*7%26)
 		if i%10 == 5 {
@@ -52,7 +52,7 @@ func Watches(t *testing.T, c *client.Client) {
 		if len(rest) == 0 {
 			break
 		}
-		again := until(t, follow(ctx, t, c, "watch/", "watch0", client.After(e.Version)), last)
+		again := until(t, follow(ctx, t, c, "watch/", "watch0", client.AfterVersion(e.Version)), last)
 		if versions(again) != versions(rest) {
 			t.Fatalf("resumed after %d: got %s, want %s", e.Version, versions(again), versions(rest))
 		}
@@ -67,7 +67,7 @@ func unorderedWatch(
 	ctx context.Context, t *testing.T, c *client.Client, begin client.Version, all []client.Event,
 ) {
 	t.Helper()
-	batches := follow(ctx, t, c, "watch/", "watch0", client.After(begin), client.Unordered())
+	batches := follow(ctx, t, c, "watch/", "watch0", client.AfterVersion(begin), client.Unordered())
 	newest := map[string]client.Version{}
 	for n := 0; n < len(all); {
 		for _, e := range (<-batches).Events {
@@ -85,7 +85,7 @@ func unorderedWatch(
 func watchTransactions(ctx context.Context, t *testing.T, c *client.Client) {
 	t.Helper()
 	begin := put(ctx, t, c, "watch/a", "")
-	batches := follow(ctx, t, c, "watch/", "watch0", client.After(begin))
+	batches := follow(ctx, t, c, "watch/", "watch0", client.AfterVersion(begin))
 	const rounds = 5
 	for range rounds {
 		err := c.Txn(ctx, func(tx *client.Tx) error {
@@ -116,7 +116,7 @@ func watchTransactions(ctx context.Context, t *testing.T, c *client.Client) {
 func watchErrors(ctx context.Context, t *testing.T, c *client.Client) {
 	t.Helper()
 	future := client.Version(uint64(1) << 63)
-	for _, err := range c.Watch(ctx, nil, nil, client.After(future)) {
+	for _, err := range c.Watch(ctx, nil, nil, client.AfterVersion(future)) {
 		if !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("a watch after a future version: %v", err)
 		}
@@ -144,7 +144,7 @@ func WatchFailover(t *testing.T, c *client.Client, nodes Nodes) {
 	awaitTolerance(ctx, t, c)
 	begin := put(ctx, t, c, "fail/a", "")
 	split(ctx, t, c, "fail/m")
-	batches := follow(ctx, t, c, "fail/", "fail0", client.After(begin))
+	batches := follow(ctx, t, c, "fail/", "fail0", client.AfterVersion(begin))
 	count := 0
 	write := func() {
 		t.Helper()

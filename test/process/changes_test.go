@@ -22,7 +22,7 @@ func changesOf(t *testing.T, output string) (changes []string, position string) 
 		var line struct {
 			Key, Value, Position string
 			KeyB64               []byte `json:"key_b64"`
-			Version              uint64
+			Version              uint64 `json:",string"`
 			Deleted              bool
 		}
 		if err := json.Unmarshal([]byte(text), &line); err != nil {
@@ -49,7 +49,7 @@ func TestTheFeedEqualsAWatch(t *testing.T) {
 	began := a.touch()
 	stop := (&siteLog{versions: map[int]client.Version{}}).write(a)
 	a.backUp()
-	got, position := changesOf(t, a.wantCode(0, append(feed, "--after", fmt.Sprint(began))...))
+	got, position := changesOf(t, a.wantCode(0, append(feed, "--after-version", fmt.Sprint(began))...))
 	a.must(a.agent.Stop())
 	a.Nodes[0].Kill()
 	a.Nodes[0].Start()
@@ -65,7 +65,7 @@ func TestTheFeedEqualsAWatch(t *testing.T) {
 	a.backUp()
 	rest, _ := changesOf(t, a.wantCode(0, append(feed, "--after", position)...))
 	got = append(got, rest...)
-	for batch, err := range a.db.Watch(ctx, nil, nil, client.After(client.Version(began))) {
+	for batch, err := range a.db.Watch(ctx, nil, nil, client.AfterVersion(client.Version(began))) {
 		a.must(err)
 		for _, e := range batch.Events {
 			if want := describeChange(string(e.Key), string(e.Value), uint64(e.Version),

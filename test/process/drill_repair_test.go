@@ -206,8 +206,8 @@ func (d *drill) planRecovery(gone string) {
 	}
 	command := d.runbook("flotilla recover --gone n2,n3", "n2,n3", gone)
 	r := d.run(slices.Concat(command, []string{"-o", "json"})...)
-	if r.Code != 0 && outputMatches(r, `--backup ""`) {
-		command = append(command, "--backup", "")
+	if r.Code != 0 && outputMatches(r, "--no-backup") {
+		command = append(command, "--no-backup")
 		r = d.run(slices.Concat(command, []string{"-o", "json"})...)
 	}
 	if r.Code != 0 {
@@ -279,14 +279,14 @@ func (d *drill) restoreSite() {
 
 // restoreResult is part of the JSON output of flotilla restore.
 type restoreResult struct {
-	Version    client.Version `json:"version_string,string"`
+	Version    client.Version `json:"version,string"`
 	Incomplete bool
 	Warnings   []string
 	Missing    []struct {
 		Kind           string
 		StartHex       string `json:"start_hex"`
 		EndHex         string `json:"end_hex"`
-		After, Through struct{ Version client.Version }
+		After, Through versioned
 	}
 }
 
@@ -368,7 +368,7 @@ func (d *drill) undelete() error {
 			r = d.run(append(d.runbook("flotilla backup ls"), append(in, "-o", "json")...)...)
 			var ls struct {
 				Intervals []struct {
-					To struct{ Version client.Version }
+					To versioned
 				}
 			}
 			if json.Unmarshal([]byte(r.Stdout), &ls) != nil || len(ls.Intervals) < 2 {

@@ -126,7 +126,7 @@ func (c nativeProtocol) watch(
 ) error {
 	var options []client.WatchOption
 	if after := position.Load(); after != 0 {
-		options = append(options, client.After(client.Version(after)))
+		options = append(options, client.AfterVersion(client.Version(after)))
 	}
 	for batch, err := range c.db.WatchPrefix(ctx, []byte(prefix), options...) {
 		if err != nil {

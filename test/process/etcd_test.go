@@ -200,7 +200,7 @@ func TestKeyspacesAreManaged(t *testing.T) {
 		{"placement rules get", "etcd orders  1", 0},
 		{"etcd create orders --require region=eu", "", 0},
 		{"etcd create orders --require region=us", "", 1},
-		{"placement rules get -o json", `"region=eu"`, 0}, {"etcd create orders --require=", "", 0},
+		{"placement rules get -o json", `"region=eu"`, 0}, {"etcd create orders --any-labels", "", 0},
 		{"etcd rm nothing", "", 3}, {"etcd ls -o json", `"default"`, lacks},
 		{"etcd create default", "", 0}, {"etcd ls -o json", `"revision":5`, 0},
 		{"etcd create orders --zones b", "", 1}, {"etcd create orders --zones a", "", 0},
@@ -227,7 +227,7 @@ func TestAKeyspaceIsConstrainedToItsZones(t *testing.T) {
 	if !strings.Contains(rules, `"zone=a"`) || strings.Count(rules, "zone=") != 1 {
 		t.Errorf("unexpected rules: %s", rules)
 	}
-	c.eventually("etcd", "create", "orders", "--zones=")
+	c.eventually("etcd", "create", "orders", "--any-zone")
 	if rules = c.wantCode(0, "placement", "rules", "get", "-o", "json"); strings.Contains(rules, "zone=") {
 		t.Errorf("unexpected rules: %s", rules)
 	}

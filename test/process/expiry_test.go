@@ -25,7 +25,7 @@ func TestKeyExpiresAfterACrashOfAllNodes(t *testing.T) {
 	c.Nodes[1].Start()
 	c.Nodes[2].Start()
 	watcher := c.Open(c.Nodes[1].Listen, c.Nodes[2].Listen)
-	for batch, err := range watcher.Watch(t.Context(), nil, nil, client.After(r.Version)) {
+	for batch, err := range watcher.Watch(t.Context(), nil, nil, client.AfterVersion(r.Version)) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -20,14 +20,14 @@ type recoveryPlan struct {
 	File   string `json:"file"`
 	Backup struct {
 		Timeline   string `json:"timeline"`
-		Checkpoint struct{ Version client.Version }
+		Checkpoint versioned
 	}
 	Spans []struct {
-		StartHex  *string                          `json:"start_hex"`
-		EndHex    string                           `json:"end_hex"`
-		Keyspace  string                           `json:"keyspace"`
-		Node      uint64                           `json:"node"`
-		LostAfter struct{ Version client.Version } `json:"may_lose_after"`
+		StartHex  *string   `json:"start_hex"`
+		EndHex    string    `json:"end_hex"`
+		Keyspace  string    `json:"keyspace"`
+		Node      uint64    `json:"node"`
+		LostAfter versioned `json:"may_lose_after"`
 	}
 }
 
@@ -156,4 +156,9 @@ func (l *ledger) check(t *testing.T, cl *client.Client, p *recoveryPlan) (lost i
 	}
 	t.Logf("%d of %d writes were lost", lost, len(l.writes))
 	return lost
+}
+
+// versioned is an object with a version in a command's JSON output.
+type versioned struct {
+	Version client.Version `json:"version,string"`
 }

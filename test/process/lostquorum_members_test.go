@@ -33,7 +33,7 @@ func TestRecoverFindsNodesThatJoinedWhileTheSurvivorWasDown(t *testing.T) {
 		}
 		return r.Stdout
 	}
-	command := []string{"recover", "--gone", "n2,n3", "--backup", "", "--save", t.TempDir()}
+	command := []string{"recover", "--gone", "n2,n3", "--no-backup", "--save", t.TempDir()}
 	c.eventually(command...) // with all endpoints
 	plan := via(1, command...)
 	wantWords(t, plan, "Surveyed nodes: n1, n4, n5.", "Spans without a quorum: 1,")

@@ -101,7 +101,7 @@ func TestAClientFailsWhenItsClusterWasReplaced(t *testing.T) {
 	c.AwaitHealthy(60 * time.Second)
 	fresh := c.Open(c.Endpoints()...)
 	_, getErr := fresh.Get(ctx, key, client.AtVersion(version))
-	for _, err = range fresh.Watch(ctx, nil, nil, client.After(version)) {
+	for _, err = range fresh.Watch(ctx, nil, nil, client.AfterVersion(version)) {
 	}
 	for call, err := range map[string]error{"watch": err, "get": getErr} {
 		if !errors.Is(err, client.ErrTooOld) || !strings.Contains(err.Error(), "before this one was created") {

@@ -86,8 +86,8 @@ func (r *restoreRig) ok(line string, texts ...string) result {
 
 // restored is part of the JSON output of flotilla restore.
 type restored struct {
-	Version                     client.Version `json:"version_string,string"`
-	Undo                        client.Version `json:"undo_version_string,string"`
+	Version                     client.Version `json:"version,string"`
+	Undo                        client.Version `json:"undo_version,string"`
 	Resumed                     bool
 	Written, Unchanged, Deleted int
 	KeyspacesRemoved            []string `json:"keyspaces_removed"`

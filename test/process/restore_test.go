@@ -39,7 +39,7 @@ func (r *restoreRig) etcd(name string, verb kv.Verb, request, into proto.Message
 // watchIsTooOld checks that a watch cannot resume from a version.
 func (r *restoreRig) watchIsTooOld(after client.Version) {
 	r.t.Helper()
-	for batch, err := range r.admin.Watch(r.t.Context(), nil, nil, client.After(after)) {
+	for batch, err := range r.admin.Watch(r.t.Context(), nil, nil, client.AfterVersion(after)) {
 		if !errors.Is(err, client.ErrTooOld) {
 			r.t.Errorf("a watch from before the restore got %d events, and the error %v", len(batch.Events), err)
 		}

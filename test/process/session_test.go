@@ -40,7 +40,7 @@ func TestASessionOutlivesEveryNodeButNotItsClient(t *testing.T) {
 	if err := program.Close(); err != nil {
 		t.Fatal(err)
 	}
-	for batch, err := range other.Watch(t.Context(), key, append(key, 0), client.After(version)) {
+	for batch, err := range other.Watch(t.Context(), key, append(key, 0), client.AfterVersion(version)) {
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -102,7 +102,7 @@ func drillSites(t *testing.T, random *rand.Rand) {
 	b.backUp()
 	a.awaitOutput("mode", "its standby may be serving")
 	a.poll("the lost writes to be listed", func() error {
-		args := []string{"backup", "changes", "--backup", a.backup, "--after", fmt.Sprint(uint64(version))}
+		args := []string{"backup", "changes", "--backup", a.backup, "--after-version", fmt.Sprint(uint64(version))}
 		if r := a.Flotilla(args...); !strings.Contains(r.Stderr, "is complete") {
 			return errors.New(r.Stderr)
 		}

@@ -39,6 +39,8 @@ var breaks = []string{
 	"(*Client).Do: removed", "(*Client).Settle: removed", "(*Client).SettleSession: removed",
 	"(*Client).WatchRows: removed", "(*Client).WatchRowsWithPrevious: removed",
 	"OldestScanHold: removed", "ScanHolds: removed",
+	"WithStrictBounds: removed",
+	"After: changed from func(Version) WatchOption to func(Position) WatchOption",
 }
 
 // publicPackages returns the packages with a stable API: the client, its test server and recipes,

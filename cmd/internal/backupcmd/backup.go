@@ -69,6 +69,7 @@ func (t *TargetFlags) registerLocation(cmd *cobra.Command) {
 		"the backup's directory or s3://bucket/prefix (default $FLOTILLA_BACKUP)")
 	t.flags.StringVar(&t.keyFile, "backup-key", "",
 		"file with the key of an encrypted backup (default $FLOTILLA_BACKUP_KEY)")
+	cli.AllowEmpty(t.flags, "backup-key") // an encrypted backup then fails to open
 	t.flags.StringVar(&t.s3.Endpoint, "s3-endpoint", "",
 		"URL of an S3-compatible store (default $AWS_ENDPOINT_URL, the AWS profile's, or Amazon S3)")
 	t.flags.StringVar(&t.s3.Region, "s3-region", "", "the bucket's region (default $AWS_REGION)")

@@ -34,8 +34,8 @@ each change then takes effect exactly once. Discard the changes after the last p
 output begins where the log does. If any change is missing, the command fails and says why.
 
 After a standby was promoted, the output ends at the promotion's version. Pass that version to
---after to list the writes that the promotion lost. The standard error then names the lost changes
-of users, and says whether the list is complete. See docs/guide/changes.md.`
+--after-version to list the writes that the promotion lost. The standard error then names the lost
+changes of users, and says whether the list is complete. See docs/guide/changes.md.`
 
 const timestampBytes = 8
 
@@ -45,6 +45,7 @@ type feed struct {
 	target            TargetFlags
 	span              cli.SpanFlags
 	keyspace, after   string
+	afterVersion      uint64
 	follow, firstCopy bool
 
 	tail   history.Tail
@@ -56,7 +57,7 @@ func changesCommand(a *cli.App) *cobra.Command {
 	f := &feed{app: a}
 	cmd := &cobra.Command{
 		Use:   "changes",
-		Short: "Print every change in a backup, in commit order",
+		Short: "Print every change in a backup, in version order",
 		Long:  changesHelp,
 		Example: `  flotilla backup changes --prefix order/ --after 2d
   flotilla backup changes --prefix order/ --first-copy --follow | ./indexer`,
@@ -77,7 +78,8 @@ func changesCommand(a *cli.App) *cobra.Command {
 	f.span.Register(cmd, "print")
 	flags := cmd.Flags()
 	flags.StringVar(&f.keyspace, "keyspace", "", "print the keys of this etcd keyspace, instead of native keys")
-	flags.StringVar(&f.after, "after", "", "start after a position, a version, a time, or an age such as 2d")
+	flags.StringVar(&f.after, "after", "", "start after a position, a time, or an age such as 2d")
+	flags.Uint64Var(&f.afterVersion, "after-version", 0, "start with the changes above this `version`")
 	flags.BoolVar(&f.firstCopy, "first-copy", false, "first print the keys that exist at the start (default: the latest state)")
 	flags.BoolVarP(&f.follow, "follow", "f", false, "keep printing new changes")
 	flags.StringVar(&f.tail.Options.TempDir, "temp-dir", "", "directory in which to sort the backup's log (default $TMPDIR, or /tmp)")
@@ -89,8 +91,11 @@ func (f *feed) parse(given func(string) bool) error {
 	if err != nil {
 		return err
 	}
-	if given("after") && f.after == "" {
-		return cli.Usagef("--after is empty: give it a position, or omit the flag")
+	if err := cli.CheckAfter(given, f.after, f.afterVersion); err != nil {
+		return err
+	}
+	if f.afterVersion != 0 {
+		f.after = cli.DecimalString(f.afterVersion)
 	}
 	f.prefix = []byte{kv.UserPrefix}
 	if given("keyspace") {

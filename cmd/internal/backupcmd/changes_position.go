@@ -85,7 +85,7 @@ func (f *feed) chooseTimeline(ctx context.Context) error {
 		t.Timeline = line.ID
 	}
 	if from := newest.Logs[0].From; t.Timeline == 0 {
-		return fmt.Errorf("%w: its log begins at %s (--after %d); start there, or with --first-copy", history.ErrNotCovered, restore.FormatTime(from), uint64(from))
+		return fmt.Errorf("%w: its log begins at %s (--after-version %d); start there, or with --first-copy", history.ErrNotCovered, restore.FormatTime(from), uint64(from))
 	}
 	return nil
 }

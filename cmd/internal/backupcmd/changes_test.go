@@ -34,7 +34,7 @@ func (o *offlineBackup) extend(list ...rows.Row) {
 // promote notes a promotion at the end of the log, and returns the command that lists its losses.
 func (o *offlineBackup) promote() string {
 	o.check(o.backup.WritePromotion(o.t.Context(), 1, o.log.To))
-	return fmt.Sprint("changes --after ", uint64(o.log.To))
+	return fmt.Sprint("changes --after-version ", uint64(o.log.To))
 }
 
 func TestAnUnfinishedListOfLostWritesSaysSo(t *testing.T) {
@@ -78,7 +78,7 @@ func TestTheFeedRefusesAnUnknownKeyspace(t *testing.T) {
 	o := newOfflineBackup(t)
 	o.extend(rows.Row{Key: kv.KeyspaceHead("app")}, rows.Row{Key: kv.KeyspaceHead("gone")})
 	o.extend(rows.Row{Key: kv.KeyspaceHead("gone"), Deleted: true})
-	for _, start := range []string{"", "--first-copy", fmt.Sprint("--after ", uint64(o.after(75)))} {
+	for _, start := range []string{"", "--first-copy", fmt.Sprint("--after-version ", uint64(o.after(75)))} {
 		if out := o.expect(cli.ExitUsage, "changes --keyspace ap "+start, "no keyspace"); out != "" {
 			t.Errorf("%q printed %s", start, out)
 		}
@@ -92,9 +92,12 @@ func TestTheFeedRefusesAStartInTheFuture(t *testing.T) {
 	o := newOfflineBackup(t)
 	future := hlc.New(max(time.Now().UnixMilli(), o.log.To.Wall())+time.Hour.Milliseconds(), 0)
 	position := fmt.Sprintf(positionFormat, o.backup.ID(), 1, uint64(future))
-	for _, after := range []string{fmt.Sprint(uint64(future)), position, position + " --follow"} {
-		o.expect(cli.ExitUsage, "changes --after "+after, "in the future")
+	for _, after := range []string{
+		fmt.Sprint("--after-version ", uint64(future)), "--after " + position, "--follow --after " + position,
+	} {
+		o.expect(cli.ExitUsage, "changes "+after, "in the future")
 	}
+	o.expect(cli.ExitUsage, fmt.Sprint("changes --after ", uint64(o.log.To)), "use --after-version")
 	o.expect(0, "changes --after 1s", "has not reached")
 	// The cluster's clock is ahead of this machine's.
 	_, err := o.backup.WriteLog(t.Context(), 1, o.log.To, future, rows.FromSlice(nil))

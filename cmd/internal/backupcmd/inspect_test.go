@@ -159,7 +159,7 @@ func TestBadLocationsAndKeys(t *testing.T) {
 	o.expect(1, "ls --backup-key "+other.key, "wrong backup key")
 	o.expect(1, "ls --backup-key=", "is encrypted")
 	o.expect(2, "ls --backup-key "+nowhere, "cannot read the backup key")
-	o.expect(2, "ls --backup=", "no backup location")
+	o.expect(2, "ls --backup=", "--backup is empty")
 	o.expect(1, "ls --backup "+nowhere, "no backup in")
 	o.expect(2, "ls --backup gs://bucket", "unsupported")
 	o.expect(2, "ls --s3-region here", "s3://bucket/prefix")

@@ -37,9 +37,8 @@ func describeBackup(b *format.Backup) backupJSON {
 
 // momentJSON is a timestamp in JSON output. --at accepts the version, which is exact.
 type momentJSON struct {
-	Time          time.Time     `json:"time"`
-	Version       hlc.Timestamp `json:"version"`
-	VersionString string        `json:"version_string"`
+	Time    time.Time     `json:"time"`
+	Version hlc.Timestamp `json:"version,string"`
 }
 
 // describeMoment returns nil for 0.
@@ -47,7 +46,7 @@ func describeMoment(ts hlc.Timestamp) *momentJSON {
 	if ts == 0 {
 		return nil
 	}
-	return &momentJSON{time.UnixMilli(ts.Wall()).UTC(), ts, cli.DecimalString(ts)}
+	return &momentJSON{time.UnixMilli(ts.Wall()).UTC(), ts}
 }
 
 type intervalJSON struct {
@@ -191,7 +190,7 @@ func (in intervalJSON) bounds() (from, to string) {
 	first := in.From.Time.Add(time.Second - time.Millisecond).Truncate(time.Second)
 	last := in.To.Time.Add(-time.Millisecond).Truncate(time.Second)
 	if last.Before(first) { // no whole second is inside
-		return in.From.Time.Local().Format(time.DateTime), "only --at " + in.To.VersionString
+		return in.From.Time.Local().Format(time.DateTime), "only --at " + cli.DecimalString(in.To.Version)
 	}
 	return first.Local().Format(time.DateTime), last.Local().Format(time.DateTime)
 }

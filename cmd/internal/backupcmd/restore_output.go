@@ -67,10 +67,10 @@ func (r *restorer) undoCommand(s *restore.Result) string {
 // restoreJSON is the JSON form of a restore's result.
 type restoreJSON struct {
 	Time          string  `json:"time"`
-	VersionString string  `json:"version_string"`
+	VersionString string  `json:"version"`
 	DryRun        bool    `json:"dry_run"`
 	Resumed       bool    `json:"resumed"`
-	UndoString    string  `json:"undo_version_string,omitempty"`
+	UndoString    string  `json:"undo_version,omitempty"`
 	Seconds       float64 `json:"seconds"`
 
 	Keys      int64 `json:"keys"`
@@ -96,7 +96,7 @@ type restoreJSON struct {
 	Changes        []string      `json:"changes"`
 	Missing        []missingJSON `json:"missing"`
 	Incomplete     bool          `json:"incomplete"`
-	BeforeDeletion string        `json:"before_deletion_version_string,omitempty"`
+	BeforeDeletion string        `json:"before_deletion_version,omitempty"`
 }
 
 // missingJSON is a restore.Missing. Only native keys have bounds, and an absent bound is open.

@@ -33,9 +33,6 @@ func stopCommand(a *cli.App) *cobra.Command {
   flotilla backup stop --backup s3://acme/old`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if cmd.Flags().Changed("backup") && where.Location() == "" {
-				return cli.Usagef("--backup is empty: name the backup to stop, or omit the flag")
-			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				return stopBackup(ctx, a, record.New(c), &where)
 			})

@@ -174,7 +174,7 @@ func (v *verificationJSON) text() string {
 		for _, in := range v.Intervals {
 			fmt.Fprintf(&out, "note: the moments from %s to %s (--at %s) need no damaged object\n",
 				in.From.Time.Local().Format(time.DateTime),
-				in.To.Time.Local().Format(time.DateTime), in.To.VersionString)
+				in.To.Time.Local().Format(time.DateTime), cli.DecimalString(in.To.Version))
 		}
 		fmt.Fprintln(&out, "note: for a moment that needs one, flotilla restore --salvage restores what is intact")
 	}

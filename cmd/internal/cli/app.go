@@ -28,6 +28,7 @@ type App struct {
 	timeoutSet bool // Timeout is from the flag or the environment
 
 	envCerts string   // FLOTILLA_CERTS, if it was copied to Certs
+	words    []string // the command line
 	running  bool     // the command line was parsed successfully
 	session  *Session // nil outside flotilla shell
 
@@ -54,9 +55,12 @@ func (a *App) Bind(root *cobra.Command) {
 		"time limit for one request, including retries")
 	flags.StringVarP(&a.output, "output", "o", output, "output format: table or json")
 	SetChoices(flags, "output", "table", "json")
-	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+	root.PersistentPreRunE = func(cmd *cobra.Command, args []string) error {
 		if a.session == nil {
 			WarnAboutVariables(cmd)
+		}
+		if err := RefuseEmpty(cmd, a.words, args); err != nil {
+			return err
 		}
 		if err := a.applyEnvironment(cmd); err != nil {
 			return err
@@ -69,7 +73,8 @@ func (a *App) Bind(root *cobra.Command) {
 
 // Execute runs a command line against root, prints any error, and returns the exit code.
 func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) int {
-	root.SetArgs(ProtectNegativeNumbers(root, args))
+	a.words = ProtectNegativeNumbers(root, args)
+	root.SetArgs(a.words)
 	root.SetIn(a.Stdin)
 	root.SetOut(a.Stdout)
 	root.SetErr(a.Stderr)

@@ -47,17 +47,11 @@ func (a *App) applyEnvironment(cmd *cobra.Command) error {
 
 func (a *App) applyVariable(f *pflag.Flag) error {
 	name := "FLOTILLA_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
-	v, empty := os.Getenv(name), f.Changed && f.Value.String() == ""
+	v := os.Getenv(name)
 	if f.Name == "timeout" {
 		a.timeoutSet = f.Changed || v != ""
 	}
 	switch {
-	// An empty value usually comes from an unset shell variable, and using the default instead
-	// could select the wrong cluster.
-	case empty && f.Name == "endpoints":
-		return Usagef("--endpoints is empty: list nodes as host:port, or omit the flag")
-	case empty && f.Name == "context":
-		return Usagef("--context is empty: name a context, or omit the flag")
 	case f.Changed || v == "" || a.session != nil:
 		return nil
 	case f.Name == "endpoints" || f.Name == "context" || f.Name == "user":

@@ -83,8 +83,8 @@ func (a *App) Logf(format string, args ...any) {
 	fmt.Fprintf(a.Stderr, format+"\n", args...)
 }
 
-// DecimalString formats a number for a JSON field with the _string suffix. These fields exist
-// because jq and JavaScript round integers to 53 bits. It returns "" for 0.
+// DecimalString formats a number for a JSON string, because jq and JavaScript round integers to 53
+// bits. It returns "" for 0.
 func DecimalString[N ~uint64](n N) string {
 	if n == 0 {
 		return ""

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -19,14 +18,12 @@ import (
 type ReadTimeFlags struct {
 	at    string
 	stale time.Duration
-	given *pflag.Flag // --at
 }
 
 // Register adds the flags to cmd.
 func (m *ReadTimeFlags) Register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&m.at, "at", "",
 		"read a past snapshot: a version, a time such as 2026-05-01T09:30 or 09:30, or an age such as 5m")
-	m.given = cmd.Flags().Lookup("at")
 	cmd.Flags().DurationVar(&m.stale, "stale", 0,
 		"read from the nearest replica, accepting data up to this old, such as 5s")
 }
@@ -35,15 +32,13 @@ func (m *ReadTimeFlags) Register(cmd *cobra.Command) {
 // that all keys are read at the same timestamp.
 func (m *ReadTimeFlags) Options(now time.Time) ([]client.ReadOption, error) {
 	switch {
-	case m.at == "" && m.given != nil && m.given.Changed: // probably an unset shell variable
-		return nil, Usagef("--at is empty: specify a time, or omit the flag to read current data")
 	case m.at != "" && m.stale != 0:
 		return nil, Usagef("--at and --stale are mutually exclusive")
 	case m.stale < 0:
 		return nil, Usagef("--stale %v: the age must not be negative", m.stale)
 	case m.stale > 0:
 		return []client.ReadOption{client.Stale(m.stale)}, nil
-	case m.at == "" || m.at == "0":
+	case m.at == "":
 		return nil, nil
 	}
 	option, err := parseReadTime(m.at, now)
@@ -81,9 +76,6 @@ func parseReadTime(text string, now time.Time) (client.ReadOption, error) {
 // rejects a local time that a change of the zone's offset skips or repeats, because a guess would
 // be off by an hour.
 func ParseTimestamp(text string, now time.Time) (hlc.Timestamp, error) {
-	if text == "" { // probably an unset shell variable
-		return 0, Usagef("--at is empty: specify a time, or omit the flag for the latest state")
-	}
 	p, err := parsePointInTime(text, now)
 	if err != nil || p.version != 0 {
 		return hlc.Timestamp(p.version), err

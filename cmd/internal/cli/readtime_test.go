@@ -89,7 +89,6 @@ func TestParseTimestampRejectsAmbiguousTimes(t *testing.T) {
 		"2026-10-25 02:00": "2026-10-25T02:00:00+01:00",
 		"2026-03-29T02:30": "does not exist",
 		"1969-01-01":       "out of range",
-		"":                 "is empty",
 	} {
 		if got, err := ParseTimestamp(text, now); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q is %v, want an error with %q: %v", text, got, want, err)

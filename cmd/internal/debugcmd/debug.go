@@ -169,22 +169,21 @@ func listSome[T any](all []T, text func(T) string) string {
 // record is one version of a key in the output. A user key is shown as in flotilla kv scan, and any
 // other key only as Internal.
 type record struct {
-	Key           *string `json:"key,omitempty"`
-	KeyB64        *string `json:"key_b64,omitempty"`
-	KeyHex        *string `json:"key_hex,omitempty"`
-	Internal      string  `json:"internal,omitempty"`
-	InternalHex   string  `json:"internal_hex,omitempty"`
-	Version       uint64  `json:"version,omitempty"`
-	VersionString string  `json:"version_string,omitempty"`
-	Deleted       bool    `json:"deleted,omitempty"`
-	ValueBytes    int     `json:"value_bytes"`
-	Value         *string `json:"value,omitempty"`
-	ValueB64      *string `json:"value_b64,omitempty"`
+	Key         *string `json:"key,omitempty"`
+	KeyB64      *string `json:"key_b64,omitempty"`
+	KeyHex      *string `json:"key_hex,omitempty"`
+	Internal    string  `json:"internal,omitempty"`
+	InternalHex string  `json:"internal_hex,omitempty"`
+	Version     uint64  `json:"version,omitempty,string"`
+	Deleted     bool    `json:"deleted,omitempty"`
+	ValueBytes  int     `json:"value_bytes"`
+	Value       *string `json:"value,omitempty"`
+	ValueB64    *string `json:"value_b64,omitempty"`
 }
 
 func recordOf(key []byte, v mvcc.Version, withValue bool) record {
 	r := record{
-		Version: uint64(v.Timestamp), VersionString: cli.DecimalString(v.Timestamp),
+		Version: uint64(v.Timestamp),
 		Deleted: v.Tombstone, ValueBytes: len(v.Value),
 	}
 	if user, ok := kv.StripUserKey(key); ok {

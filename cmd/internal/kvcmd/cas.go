@@ -69,6 +69,7 @@ func casCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringVar(&value, valueSet, "", "write only if the key has this value")
+	cli.AllowEmpty(cmd.Flags(), valueSet) // the key must then have an empty value
 	cmd.Flags().Uint64Var(&version, "if-version", 0, "write only if the key has this version")
 	cmd.Flags().BoolVar(&absent, "if-absent", false, "write only if the key does not exist")
 	cmd.Flags().BoolVar(&exists, "if-exists", false, "write only if the key exists")

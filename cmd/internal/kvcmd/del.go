@@ -17,14 +17,13 @@ import (
 
 func delCommand(a *cli.App) *cobra.Command {
 	var s cli.SpanFlags
-	var toEnd bool
+	var fromStart, toEnd bool
 	cmd := &cobra.Command{
 		Use:        "del [KEY...]",
 		SuggestFor: []string{"delete", "remove", "rm"},
 		Short:      "Delete keys or a span of keys",
-		Long: `Delete the given keys, or all keys in a span. --start without --end selects every key from --start
-onward. On a terminal you must confirm this with --to-end; in a script the command deletes the
-keys and prints a note.
+		Long: `Delete the given keys, or all keys in a span. A span is --prefix, --all, or two sides: --start or
+--from-start, and --end or --to-end.
 
 A span is deleted page by page, not atomically. The command prints the moment before the first
 page, with which flotilla restore --undelete brings the keys back from a backup.`,
@@ -38,6 +37,11 @@ page, with which flotilla restore --undelete brings the keys back from a backup.
 			if err != nil {
 				return err
 			}
+			if sided := s.Start != "" || s.End != "" || fromStart || toEnd; sided {
+				if err := checkSides(s.Start != "", s.End != "", fromStart, toEnd); err != nil {
+					return err
+				}
+			}
 			if given == (len(args) > 0) {
 				return cli.Usagef("specify either KEY arguments or a span (--prefix, --start, --end or --all)")
 			}
@@ -48,21 +52,37 @@ page, with which flotilla restore --undelete brings the keys back from a backup.
 				}
 				return deleteAll(ops.Prefetch(cmd.Context(), keys[0]), a, keys)
 			}
-			open := s.Start != "" && s.End == ""
-			switch {
-			case toEnd && !open:
-				return cli.Usagef("--to-end requires --start and cannot be combined with --end")
-			case open && !toEnd && cli.IsTerminal(a.Stdin) && cli.IsTerminal(a.Stderr):
-				return cli.Usagef("this would delete every key from %q onward: add --end KEY, or --to-end to confirm", start)
-			case open && !toEnd:
-				a.Logf("note   deleting every key from %q onward, because --end is missing (--to-end silences this note)", start)
+			if len(start) == 0 {
+				start = client.FromStart()
+			}
+			if len(end) == 0 {
+				end = client.ToEnd()
 			}
 			return deleteSpan(cmd.Context(), a, start, end)
 		},
 	}
 	s.Register(cmd, "delete")
-	cmd.Flags().BoolVar(&toEnd, "to-end", false, "with --start, confirm deleting through the last key")
+	cmd.Flags().BoolVar(&fromStart, "from-start", false, "with --end, delete from the first key on")
+	cmd.Flags().BoolVar(&toEnd, "to-end", false, "with --start, delete through the last key")
+	cli.SuggestForEmpty(cmd.Flags(), "prefix", "use --all to delete every key")
+	cli.SuggestForEmpty(cmd.Flags(), "start", "use --from-start to delete from the first key on")
+	cli.SuggestForEmpty(cmd.Flags(), "end", "use --to-end to delete through the last key")
 	return cmd
+}
+
+// checkSides requires that each side of a span is either bounded or named as open.
+func checkSides(start, end, fromStart, toEnd bool) error {
+	switch {
+	case fromStart && (start || !end):
+		return cli.Usagef("--from-start requires --end and cannot be combined with --start")
+	case toEnd && (end || !start):
+		return cli.Usagef("--to-end requires --start and cannot be combined with --end")
+	case !start && !fromStart:
+		return cli.Usagef("the span has no start: add --start KEY, or --from-start to delete every key before --end")
+	case !end && !toEnd:
+		return cli.Usagef("the span has no end: add --end KEY, or --to-end to delete every key from --start onward")
+	}
+	return nil
 }
 
 // deleteAll deletes keys, so that none remains while a later one is gone.

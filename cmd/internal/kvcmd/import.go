@@ -240,7 +240,7 @@ func (im *importer) write(c *client.Client, l importLine) {
 		return
 	}
 	began := time.Now()
-	if _, err := c.PutWith(im.limiter, l.key, l.value, client.ExpiresAt(l.expires)); err != nil {
+	if _, err := c.PutWith(im.limiter, l.key, l.value, client.CopyExpiry(l.expires)); err != nil {
 		im.fail(l.number, l.end, err) // before a later line can take this one's place
 		im.limiter.abandon(l.bytes())
 		return

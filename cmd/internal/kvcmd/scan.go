@@ -29,8 +29,7 @@ func scanCommand(a *cli.App) *cobra.Command {
 Tabs, newlines and backslashes in the data are escaped as \t, \n and \\.
 
 With -o json, each line is an object with key, value and version, or key_b64 and value_b64 for
-binary data. It also has version_string, for tools that round large numbers, and key_hex, the form
-that --hex accepts.`,
+binary data. It also has key_hex, the form that --hex accepts. The version is a string.`,
 		Example: `  flotilla kv scan user/ --limit 10
   flotilla kv scan --start a --end b --reverse -o json
   flotilla kv scan user/ --at 09:30      # as it was this morning`,

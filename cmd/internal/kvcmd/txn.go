@@ -175,8 +175,7 @@ func writeValue(w *bufio.Writer, row client.KeyValue) error {
 // printCommit prints a transaction's commit version.
 func printCommit(a *cli.App, version client.Version) error {
 	if a.IsJSON() {
-		last := kvfile.Record{Version: version, VersionString: cli.DecimalString(version)}
-		return a.PrintJSON(last)
+		return a.PrintJSON(kvfile.Record{Version: version})
 	}
 	a.Logf("OK  version %d", version)
 	return nil

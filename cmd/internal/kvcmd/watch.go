@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,32 +12,35 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/ops"
 )
 
-func watchCommand(a *cli.App) *cobra.Command {
-	var s cli.SpanFlags
-	var after uint64
-	var progress bool
-	var cluster string
-	cmd := &cobra.Command{
-		Use:   "watch [KEY]",
-		Short: "Stream the changes to a key or span",
-		Long: `Print each change to a key or span, in order and exactly once, until interrupted. Each line is
+const watchHelp = `Print each change to a key or span, in order and exactly once, until interrupted. Each line is
 tab-separated: put, key and value, or del and key. Tabs, newlines and backslashes in the data are
 escaped as \t, \n and \\. With -o json, each line is an object in the format of kv scan, with
 "deleted": true for a deletion.
 
 By default the watch starts at the current time. To resume an earlier watch, pass --after the
-"after" field of its last JSON line or, without JSON, the version that it printed when it was
+"after" field of its last JSON line or, without JSON, the position that it printed when it was
 interrupted. If it stopped partway through a transaction's writes, they are all printed again.
 Nodes retain changes for --gc-window (10 minutes). If the requested changes have been garbage
 collected, the command fails and you must read the keys again.
 
-A version is valid only in its own cluster. If a standby may take over, store the cluster's ID from
-flotilla status -o json with the version, and pass it as --cluster.`,
+Another cluster, such as a promoted standby, refuses a position. --after-version reads the history
+above a version instead.`
+
+func watchCommand(a *cli.App) *cobra.Command {
+	var s cli.SpanFlags
+	var after string
+	var version uint64
+	var progress bool
+	cmd := &cobra.Command{
+		Use:   "watch [KEY]",
+		Short: "Stream the changes to a key or span",
+		Long:  watchHelp,
 		Example: `  flotilla kv watch config/main
   flotilla kv watch --prefix job/ -o json
-  flotilla kv watch --prefix job/ -o json --after 29413071879176192`,
+  flotilla kv watch --prefix job/ -o json --after 5c1e0f6a9b2d4e73-068b0d2f1a3c0000`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			start, end, given, err := s.Bounds()
@@ -52,19 +54,25 @@ flotilla status -o json with the version, and pass it as --cluster.`,
 				if start, err = cli.ParseKey(args[0], s.Hex); err != nil {
 					return err
 				}
-				if len(start) == 0 {
-					return cli.Usagef("the key is empty")
-				}
 				end = append(append([]byte{}, start...), 0)
 			}
 			if progress && !a.IsJSON() {
 				return cli.Usagef("--progress requires -o json")
 			}
-			last, err := runWatch(cmd.Context(), a, start, end, newEventWriter(a, s.Hex), progress,
-				cluster, client.Version(after))
+			if err := cli.CheckAfter(cmd.Flags().Changed, after, version); err != nil {
+				return err
+			}
+			var from []client.WatchOption
+			if after != "" {
+				from = append(from, client.After(client.Position(after)))
+			} else if version != 0 {
+				from = append(from, client.AfterVersion(client.Version(version)))
+			}
+			write := newEventWriter(a, s.Hex)
+			last, err := runWatch(cmd.Context(), a, start, end, write, progress, from)
 			if cmd.Context().Err() != nil { // an interrupt is the normal way to stop
-				if last != 0 && !a.IsJSON() {
-					a.Logf("to resume this watch, use --after %d", last)
+				if last != "" && !a.IsJSON() {
+					a.Logf("to resume this watch, use --after %s", last)
 				}
 				return nil
 			}
@@ -75,39 +83,35 @@ flotilla status -o json with the version, and pass it as --cluster.`,
 		},
 	}
 	s.Register(cmd, "watch")
-	cmd.Flags().Uint64Var(&after, "after", 0,
-		"start with the first change after this version (0: start now)")
-	cmd.Flags().StringVar(&cluster, "cluster", "", "fail unless the cluster has this ID")
+	cmd.Flags().StringVar(&after, "after", "", "resume after this `position` of an earlier watch")
+	cmd.Flags().Uint64Var(&version, "after-version", 0, "start with the changes above this `version`")
 	cmd.Flags().BoolVar(&progress, "progress", false,
-		"with -o json, print keyless records with the latest --after version while idle")
+		"with -o json, print keyless records with the latest position while idle")
 	return cmd
 }
 
 // eventWriter prints a change. resume is the --after value with which a new watch can continue
 // without missing any later change.
-type eventWriter func(w *bufio.Writer, e client.Event, resume client.Version) error
+type eventWriter func(w *bufio.Writer, e client.Event, resume client.Position) error
 
-// runWatch prints the changes to a span until ctx ends, and returns the last version that it
+// runWatch prints the changes to a span until ctx ends, and returns the last position that it
 // printed completely. --timeout applies only to starting the watch, which then survives cluster
 // outages.
 func runWatch(
 	ctx context.Context, a *cli.App, start, end []byte, write eventWriter, progress bool,
-	cluster string, after client.Version,
-) (last client.Version, err error) {
+	from []client.WatchOption,
+) (last client.Position, err error) {
 	c, release, err := a.Acquire(ctx)
 	if err != nil {
-		return 0, err
+		return "", err
 	}
 	defer func() { err = errors.Join(err, release()) }()
-	if cluster != "" && !strings.EqualFold(cluster, c.ClusterID()) {
-		return 0, fmt.Errorf("the cluster's ID is %s, not %s, so it may lack changes that you have seen: read the keys again, or check --endpoints", c.ClusterID(), cluster)
-	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	timeout := time.AfterFunc(a.Timeout, func() { cancel(context.DeadlineExceeded) })
 	defer timeout.Stop()
 	w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(c)
-	for batch, err := range c.Watch(ctx, start, end, client.After(after)) {
+	for batch, err := range c.Watch(ctx, start, end, from...) {
 		timeout.Stop()
 		if err != nil {
 			return last, err
@@ -120,15 +124,12 @@ func runWatch(
 			if a.IsJSON() {
 				e.Expires = clock.Display(ctx, e.Expires)
 			}
-			if err := write(w, e, resume); err != nil {
+			if err := write(w, e, ops.PositionAfter(c, resume)); err != nil {
 				return last, err
 			}
 		}
 		if progress && len(batch.Events) == 0 {
-			r := kvfile.Record{
-				Version: batch.Version, VersionString: cli.DecimalString(batch.Version),
-				After: batch.Version, AfterString: cli.DecimalString(batch.Version),
-			}
+			r := kvfile.Record{Version: batch.Version, After: batch.Position}
 			if err := kvfile.EncodeRecord(w, r); err != nil {
 				return last, err
 			}
@@ -136,7 +137,7 @@ func runWatch(
 		if err := w.Flush(); err != nil {
 			return last, err
 		}
-		last = batch.Version
+		last = batch.Position
 	}
 	return last, nil
 }
@@ -144,10 +145,10 @@ func runWatch(
 // newEventWriter returns the writer for the selected output format.
 func newEventWriter(a *cli.App, inHex bool) eventWriter {
 	if a.IsJSON() {
-		return func(w *bufio.Writer, e client.Event, resume client.Version) error {
+		return func(w *bufio.Writer, e client.Event, resume client.Position) error {
 			r := kvfile.NewRecord(e.Key, e.Value, e.Version)
 			r.Expires.Time = e.Expires
-			r.Deleted, r.After, r.AfterString = e.Deleted, resume, cli.DecimalString(resume)
+			r.Deleted, r.After = e.Deleted, resume
 			return kvfile.EncodeRecord(w, r)
 		}
 	}
@@ -155,7 +156,7 @@ func newEventWriter(a *cli.App, inHex bool) eventWriter {
 	if inHex {
 		put, del = kvfile.HexKeys(put), kvfile.HexKeys(del)
 	}
-	return func(w *bufio.Writer, e client.Event, _ client.Version) error {
+	return func(w *bufio.Writer, e client.Event, _ client.Position) error {
 		row := client.KeyValue{Key: e.Key, Value: e.Value}
 		if e.Deleted {
 			_, _ = w.WriteString("del\t") // bufio.Writer errors are sticky

@@ -24,7 +24,7 @@ import (
 //
 // jsonl: {"key":…,"value":…}, or base64 in key_b64 and value_b64 for data that is not valid UTF-8.
 // A key with a TTL also has "expires", an RFC 3339 time.
-// The import ignores the fields version, version_string and key_hex, which kv scan adds.
+// The import ignores the fields version and key_hex, which kv scan adds.
 
 // RowWriter writes one row.
 type RowWriter func(w *bufio.Writer, row client.KeyValue) error
@@ -162,7 +162,15 @@ func decodeJSON(line []byte, r *Record) (key, value []byte, err error) {
 	}
 	d := json.NewDecoder(bytes.NewReader(line))
 	d.DisallowUnknownFields()
-	if err := d.Decode(r); err != nil {
+	// Older files have the ignored fields as numbers, and again as strings.
+	fields := struct {
+		*Record
+		Version       json.RawMessage `json:"version"`
+		VersionString json.RawMessage `json:"version_string"`
+		After         json.RawMessage `json:"after"`
+		AfterString   json.RawMessage `json:"after_string"`
+	}{Record: r}
+	if err := d.Decode(&fields); err != nil {
 		return nil, nil, fmt.Errorf("not a JSON object with key and value: %s", jsonRemedy(err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {

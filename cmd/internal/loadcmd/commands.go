@@ -63,7 +63,6 @@ Exit codes:
 		},
 		RunE: func(c *cobra.Command, _ []string) error { return c.Help() },
 	}
-	root.PersistentPreRun = func(c *cobra.Command, _ []string) { cli.WarnAboutVariables(c) }
 	root.SuggestionsMinimumDistance = suggestionDistance
 	f.register(root.PersistentFlags())
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return usageError{err} })

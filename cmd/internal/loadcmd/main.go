@@ -11,6 +11,7 @@ import (
 	"runtime/debug"
 	"syscall"
 
+	"github.com/spf13/cobra"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -56,6 +57,13 @@ func run(ctx context.Context, args []string, drivers ...Driver) int {
 	root := newRoot(drivers...)
 	complete.Install(root, nil, args)
 	root.SetArgs(args)
+	root.PersistentPreRunE = func(c *cobra.Command, operands []string) error {
+		cli.WarnAboutVariables(c)
+		if err := cli.RefuseEmpty(c, args, operands); err != nil {
+			return usageError{err}
+		}
+		return nil
+	}
 	err := root.ExecuteContext(ctx)
 	var usage usageError
 	switch {

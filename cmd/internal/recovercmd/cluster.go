@@ -45,7 +45,7 @@ what the backup has newer. Until it has finished, the cluster is not healthy and
 After an interruption, run the command that flotilla status shows, at any time and on any machine.
 --abandon gives the plan up instead, and keeps the data as it is.
 
-The backup is used if --backup or FLOTILLA_BACKUP names one. --backup "" recovers without it.
+The backup is used if --backup or FLOTILLA_BACKUP names one. --no-backup recovers without it.
 
 Never restart the gone nodes with their old data: if they cannot reach this cluster, the result is
 a split brain, in which two clusters both accept writes.`
@@ -55,7 +55,7 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 	var gone []string
 	var abandoned string
 	var target backupcmd.TargetFlags
-	r := &clusterRecovery{app: a, backupFlags: []string{"--backup="}}
+	r := &clusterRecovery{app: a, backupFlags: []string{"--no-backup"}}
 	cmd := &cobra.Command{
 		Use:   "recover --gone NODES",
 		Short: "Recover the cluster after a majority of its nodes are permanently lost",
@@ -68,11 +68,13 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 			if cmd.Flags().Changed("abandon") {
 				return r.abandon(ctx, abandoned)
 			}
-			r.declinesBackup = cmd.Flags().Changed("backup") && target.Location() == ""
-			if err := r.parse(gone, cmd.Flags().Changed("apply")); err != nil {
+			if r.declinesBackup && cmd.Flags().Changed("backup") {
+				return cli.Usagef("--backup and --no-backup are mutually exclusive")
+			}
+			if err := r.parse(gone); err != nil {
 				return err
 			}
-			if target.Location() != "" {
+			if target.Location() != "" && !r.declinesBackup {
 				if r.source.Backup, err = target.OpenForReading(ctx, a); err != nil {
 					return unusable(err)
 				}
@@ -101,6 +103,8 @@ func ClusterCommand(a *cli.App) *cobra.Command {
 	cmd.Flags().StringVar(&r.tempDir, "temp-dir", "",
 		"directory in which to sort the backup's log (default $TMPDIR, or /tmp)")
 	target.Register(cmd)
+	cmd.Flags().BoolVar(&r.declinesBackup, "no-backup", false, "recover without a backup")
+	cli.SuggestForEmpty(cmd.Flags(), "backup", "use --no-backup to recover without one")
 	return cmd
 }
 
@@ -113,7 +117,7 @@ type clusterRecovery struct {
 	tempDir        string
 	source         writeback.Source // its Backup is nil without a backup
 	backupFlags    []string         // select the same backup, or none
-	declinesBackup bool             // --backup is empty, and not just absent
+	declinesBackup bool             // --no-backup
 	// restoreFlags name this cluster and this backup, for the suggested restore.
 	restoreFlags []string
 }
@@ -127,7 +131,7 @@ func (r *clusterRecovery) connect(ctx context.Context) (err error) {
 	return err
 }
 
-func (r *clusterRecovery) parse(gone []string, applies bool) (err error) {
+func (r *clusterRecovery) parse(gone []string) (err error) {
 	for i := range gone {
 		gone[i] = strings.ToLower(strings.TrimSpace(gone[i]))
 	}
@@ -135,11 +139,8 @@ func (r *clusterRecovery) parse(gone []string, applies bool) (err error) {
 		return err
 	}
 	r.approved = strings.ToLower(strings.TrimSpace(r.approved))
-	switch {
-	case len(r.nodes.Gone) == 0:
+	if len(r.nodes.Gone) == 0 {
 		return cli.Usagef("--gone is required: list the nodes whose data is permanently lost, as in --gone n2,n3 (flotilla status shows which are down)")
-	case applies && r.approved == "":
-		return cli.Usagef("--apply is empty: omit it to see the plan and its ID")
 	}
 	for _, dir := range []string{r.saveDir, cmp.Or(r.tempDir, ".")} {
 		if info, err := os.Stat(dir); err != nil || !info.IsDir() {
@@ -188,7 +189,7 @@ func unusable(err error) error {
 	if _, ok := errors.AsType[*history.LossError](err); ok {
 		err = fmt.Errorf("%w; get it back from a copy, or read what is intact with flotilla restore --salvage", err)
 	}
-	return fmt.Errorf(`cannot use the backup: %w; to recover without it, pass --backup ""`, err)
+	return fmt.Errorf("cannot use the backup: %w; to recover without it, pass --no-backup", err)
 }
 
 // apply carries out an approved plan. Each part can be repeated, and the nodes keep the plan as

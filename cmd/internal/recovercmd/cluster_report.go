@@ -54,13 +54,12 @@ type backupReport struct {
 
 // bound is the JSON form of a timestamp.
 type bound struct {
-	Version       uint64 `json:"version"`
-	VersionString string `json:"version_string"`
-	UnixMillis    int64  `json:"unix_ms"`
+	Version    uint64 `json:"version,string"`
+	UnixMillis int64  `json:"unix_ms"`
 }
 
 func boundOf(ts uint64) bound {
-	return bound{ts, cmp.Or(cli.DecimalString(ts), "0"), hlc.Timestamp(ts).Wall()}
+	return bound{ts, hlc.Timestamp(ts).Wall()}
 }
 
 type spanReport struct {

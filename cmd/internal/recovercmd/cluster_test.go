@@ -16,11 +16,11 @@ func TestBadInputToRecoverIsRefusedBeforeItConnects(t *testing.T) {
 		"":                                 "--gone is required",
 		"--gone n2,two":                    "not a node ID",
 		"--gone N2,2":                      "n2 is listed twice",
-		"--abandon=":                       "takes the ID",
+		"--abandon=":                       "--abandon is empty",
 		"--abandon a --apply a":            "in place of --apply",
 		"--gone n2 --apply=":               "--apply is empty",
 		"--gone n2 --save " + empty + "/x": "is not a directory",
-		"--gone n2 --backup-key= --backup " + empty: `pass --backup ""`,
+		"--gone n2 --backup-key= --backup " + empty: "pass --no-backup",
 	} {
 		var out strings.Builder
 		a, root := &cli.App{Stdout: &out, Stderr: &out}, &cobra.Command{Use: "flotilla"}

@@ -86,15 +86,17 @@ func TestOpenEndedDeletePrintsNote(t *testing.T) {
 		}
 	}
 	fill()
-	code, _, errOut := s.run("", "kv", "del", "--start", "b")
-	if code != cli.ExitOK || !strings.Contains(errOut, "--to-end") {
-		t.Errorf("exit %d: %s", code, errOut)
+	s.want(cli.ExitUsage, "", "kv", "del", "--start", "b")
+	s.want(cli.ExitUsage, "", "kv", "del", "--end", "b")
+	s.want(cli.ExitUsage, "", "kv", "del", "--from-start", "--to-end")
+	s.want(cli.ExitUsage, "", "kv", "del", "a", "--to-end")
+	s.want(cli.ExitUsage, "", "kv", "del", "--start", "a", "--end", "b", "--from-start")
+	s.want(cli.ExitOK, "", "kv", "del", "--from-start", "--end", "b")
+	if out := s.want(cli.ExitOK, "", "scan", "--keys-only"); out != "b\nc\n" {
+		t.Errorf("left: %q", out)
 	}
 	fill()
-	code, _, errOut = s.run("", "kv", "del", "--start", "b", "--to-end")
-	if code != cli.ExitOK || strings.Contains(errOut, "note") {
-		t.Errorf("exit %d: %s", code, errOut)
-	}
+	s.want(cli.ExitOK, "", "kv", "del", "--start", "b", "--to-end")
 	if out := s.want(cli.ExitOK, "", "scan", "--keys-only"); out != "a\n" {
 		t.Errorf("left: %q", out)
 	}
@@ -170,10 +172,7 @@ func TestJSONSurvivesNumberRounding(t *testing.T) {
 		if err != nil || string(raw) != key {
 			t.Errorf("key_hex of %q is %v", key, r["key_hex"])
 		}
-		version := r["version_string"].(string)
-		if !strings.Contains(lines[i], `"version":`+version+",") {
-			t.Errorf("version_string is not the version: %s", lines[i])
-		}
+		version, _ := r["version"].(string)
 		if _, err := strconv.ParseUint(version, 10, 64); err != nil {
 			t.Error(err)
 		}

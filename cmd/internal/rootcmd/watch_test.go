@@ -46,7 +46,7 @@ func TestWatchPrintsChangesUntilInterrupted(t *testing.T) {
 	t.Parallel()
 	s, _ := newShell(t)
 	first := s.put("a", "0")
-	w := s.watch("--prefix", "a", "--after", first)
+	w := s.watch("--prefix", "a", "--after-version", first)
 	s.put("a", "1\t2")
 	s.put("b", "not watched")
 	s.want(cli.ExitOK, "", "del", "a")
@@ -62,7 +62,7 @@ func TestWatchPrintsChangesUntilInterrupted(t *testing.T) {
 func (s *shell) put(key, value string) string {
 	s.t.Helper()
 	var r struct {
-		Version string `json:"version_string"`
+		Version string `json:"version"`
 	}
 	out := s.want(cli.ExitOK, "", "put", key, value, "-o", "json")
 	if err := json.Unmarshal([]byte(out), &r); err != nil || r.Version == "" {
@@ -71,22 +71,22 @@ func (s *shell) put(key, value string) string {
 	return r.Version
 }
 
-func TestWatchResumesAfterLastVersion(t *testing.T) {
+func TestWatchResumesAfterLastPosition(t *testing.T) {
 	t.Parallel()
 	s, _ := newShell(t)
-	after := s.put("k\xff", "0")
+	after := "--after-version=" + s.put("k\xff", "0")
 	for _, value := range []string{"1", "2", "3"} {
 		version := s.put("k\xff", value)
-		w := s.watch("--hex", "6bff", "-o", "json", "--after", after)
+		w := s.watch("--hex", "6bff", "-o", "json", after)
 		line, err := w.lines.ReadBytes('\n')
 		var r kvfile.Record
 		if err != nil || json.Unmarshal(line, &r) != nil {
 			t.Fatalf("%s: %v", line, err)
 		}
-		if *r.Value != value || r.VersionString != version || *r.KeyHex != "6bff" || r.Deleted {
+		if *r.Value != value || cli.DecimalString(r.Version) != version || *r.KeyHex != "6bff" || r.Deleted {
 			t.Fatalf("after %s: %s", after, line)
 		}
-		after = r.VersionString
+		after = "--after=" + string(r.After)
 		w.stop()
 	}
 }
@@ -98,16 +98,16 @@ func TestWatchResumesMidTransaction(t *testing.T) {
 	first := s.put("a", "0")
 	s.want(cli.ExitOK, "put r/1 a\nput r/2 b\nput r/3 c\n", "txn")
 	s.put("r/4", "d")
-	after, seen := first, map[string]bool{}
+	after, seen := "--after-version="+first, map[string]bool{}
 	for i := 0; !seen["r/4"] && i < 10; i++ {
-		w := s.watch("--prefix", "r/", "-o", "json", "--after", after)
+		w := s.watch("--prefix", "r/", "-o", "json", after)
 		for range 1 + i { // resume one line further each time
 			line, err := w.lines.ReadBytes('\n')
 			var r kvfile.Record
 			if err != nil || json.Unmarshal(line, &r) != nil {
 				t.Fatalf("%s: %v", line, err)
 			}
-			seen[*r.Key], after = true, r.AfterString
+			seen[*r.Key], after = true, "--after="+string(r.After)
 			if *r.Key == "r/4" {
 				break
 			}
@@ -125,7 +125,7 @@ func TestWatchNeedsAKeyOrASpan(t *testing.T) {
 	s.want(cli.ExitUsage, "", "watch")
 	s.want(cli.ExitUsage, "", "watch", "k", "--prefix", "p")
 	s.want(cli.ExitUsage, "", "watch", "k", "--progress")
-	s.want(cli.ExitUsage, "", "watch", "k", "--after", "18000000000000000000")
+	s.want(cli.ExitUsage, "", "watch", "k", "--after-version", "18000000000000000000")
 	var out, errOut bytes.Buffer
 	code := Run(t.Context(), []string{"--endpoints", "127.0.0.1:1", "--timeout", "300ms", "watch", "k"},
 		strings.NewReader(""), &out, &errOut)
@@ -134,10 +134,21 @@ func TestWatchNeedsAKeyOrASpan(t *testing.T) {
 	}
 }
 
-func TestWatchChecksTheClusterBeforeTheVersion(t *testing.T) {
+func TestWatchResumesOnlyFromAPositionOfItsCluster(t *testing.T) {
 	t.Parallel()
 	s, _ := newShell(t)
-	const future = "--after=18000000000000000000"
-	s.want(cli.ExitError, "", "watch", "k", future, "--cluster", "0000000000000001")
-	s.want(cli.ExitUsage, "", "watch", "k", future, "--cluster", "00000000c1e47e57")
+	version := s.put("k", "v")
+	for args, want := range map[string]string{
+		"--after " + version: "use --after-version",
+		"--after-version 0":  "is 0",
+		"--after 0":          "is a version",
+		"--after null":       "not a position",
+		"--after 0000000000000001-068b0d2f1a3c0000": "from cluster 0000000000000001",
+		"--after x --after-version " + version:      "mutually exclusive",
+	} {
+		code, _, errOut := s.run("", append([]string{"watch", "k"}, strings.Fields(args)...)...)
+		if code == cli.ExitOK || !strings.Contains(errOut, want) {
+			t.Errorf("%s: exit %d: %s", args, code, errOut)
+		}
+	}
 }

@@ -70,7 +70,8 @@ var _ = register("feeds",
 // watchCommand returns a call that runs kv watch until it has printed n changes.
 func (c *cluster) watchCommand(prefix string, after uint64, n int) func() {
 	return func() {
-		p := c.start(c.site, c.w.Clients, "kv", "watch", "-o", "json", "--prefix", prefix, "--after", fmt.Sprint(after))
+		p := c.start(c.site, c.w.Clients, "kv", "watch", "-o", "json", "--prefix", prefix,
+			"--after-version", fmt.Sprint(after))
 		c.awaitOutput(p, prefix, n)
 		c.must(p.Stop())
 	}

@@ -51,7 +51,7 @@ var _ = register("watches",
 		prepare: func(c *cluster, n int) func() {
 			prefix, after := c.history(n)
 			return func() {
-				next, stop := iter.Pull2(c.db.WatchPrefix(c.ctx, []byte(prefix), client.After(after)))
+				next, stop := iter.Pull2(c.db.WatchPrefix(c.ctx, []byte(prefix), client.AfterVersion(after)))
 				defer stop()
 				c.receive(next, n)
 			}

@@ -64,7 +64,7 @@ func (a *apiClient) head(ctx context.Context) (string, position, error) {
 	if err != nil {
 		return "", position{}, a.translate(err)
 	}
-	return string(r.Rows[0].Value), position{header[clusterKey][0], r.Snapshot}, nil
+	return string(r.Rows[0].Value), position{cluster: header[clusterKey][0], version: r.Snapshot}, nil
 }
 
 func (a *apiClient) watch(ctx context.Context, at *position, added func(link, previous string)) error {

@@ -60,13 +60,14 @@ func (g *goClient) extend(ctx context.Context, link string, pause func()) (e epo
 func (g *goClient) head(ctx context.Context) (link string, at position, err error) {
 	err = g.use(ctx, func(c *client.Client) error {
 		var snapshot client.Version
-		for row, err := range c.ScanPrefix(ctx, []byte(headKey), client.ReportSnapshot(&snapshot)) {
+		opts := []client.ScanOption{client.ReportSnapshot(&snapshot), client.ReportPosition(&at.opaque)}
+		for row, err := range c.ScanPrefix(ctx, []byte(headKey), opts...) {
 			if err != nil {
 				return err
 			}
 			link = string(row.Value)
 		}
-		at = position{c.ClusterID(), uint64(snapshot)}
+		at.version = uint64(snapshot)
 		return nil
 	})
 	return link, at, err
@@ -74,10 +75,7 @@ func (g *goClient) head(ctx context.Context) (link string, at position, err erro
 
 func (g *goClient) watch(ctx context.Context, at *position, added func(link, previous string)) error {
 	return g.use(ctx, func(c *client.Client) error {
-		if c.ClusterID() != at.cluster {
-			return errStartOver
-		}
-		for b, err := range c.WatchPrefix(ctx, []byte(linkPrefix), client.After(client.Version(at.version))) {
+		for b, err := range c.WatchPrefix(ctx, []byte(linkPrefix), client.After(at.opaque)) {
 			if errors.Is(err, client.ErrTooOld) {
 				return errStartOver
 			} else if err != nil {
@@ -86,7 +84,7 @@ func (g *goClient) watch(ctx context.Context, at *position, added func(link, pre
 			for _, e := range b.Events {
 				added(string(e.Key), string(e.Value))
 			}
-			at.version = uint64(b.Version)
+			at.version, at.opaque = uint64(b.Version), b.Position
 		}
 		return nil
 	})

@@ -108,7 +108,7 @@ func clientKey(row rows.Row) string {
 	return ""
 }
 
-// listLosses reads what flotilla backup changes --after would, and counts the links in it.
+// listLosses reads what flotilla backup changes --after-version would, and counts the links in it.
 func (r *run) listLosses(tail *history.Tail) (links int, incomplete error) {
 	tail.Options.Spans = []format.Span{format.AllKeys()}
 	for {

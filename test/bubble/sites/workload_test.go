@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 )
 
@@ -32,6 +33,7 @@ var (
 type position struct {
 	cluster string
 	version uint64
+	opaque  client.Position // replaces cluster for the Go client
 }
 
 // protocol is one client's connection. Its chain, watch and lock methods each have one caller.

@@ -1,0 +1,42 @@
+package api
+
+import (
+	"bytes"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/flotilla-kv/flotilla/proto/apipb"
+)
+
+// refuseMissing rejects a field that the caller has named but has no value for, probably because a
+// variable was not set. protojson takes it for an omitted field, and the call would then lose a
+// condition, a TTL, a session or a bound. body must be valid JSON, and request its decoded form.
+func refuseMissing(body []byte, request proto.Message) error {
+	const space = " \t\r\n"
+	for {
+		field, rest, found := nextString(body)
+		if !found {
+			return nil
+		}
+		value, named := bytes.CutPrefix(bytes.TrimLeft(rest, space), []byte(":"))
+		switch body = bytes.TrimLeft(value, space); {
+		case !named:
+		case bytes.HasPrefix(body, []byte("null")):
+			return invalidf("the field %q is null: give it a value, or omit it", field)
+		case bytes.HasPrefix(body, []byte(`""`)) && needsValue(string(field), request):
+			return invalidf("the field %q is empty: give it a value, or omit it", field)
+		}
+	}
+}
+
+// needsValue reports whether a request would be less safe than intended with an empty field.
+func needsValue(field string, request proto.Message) bool {
+	r, deletes := request.(*apipb.DeleteRangeRequest)
+	if !deletes {
+		return field == "request_id" || field == "requestId"
+	}
+	// checkSides refuses the other empty bounds.
+	prefixed := len(r.Span.GetPrefix()) > 0
+	return field == "prefix" && (r.FromStart || r.ToEnd) ||
+		field == "start" && prefixed && !r.FromStart || field == "end" && prefixed && !r.ToEnd
+}
