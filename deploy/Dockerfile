@@ -19,7 +19,7 @@ COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certifica
 COPY --from=build /usr/share/doc/ca-certificates/copyright /usr/share/licenses/ca-certificates/
 COPY --from=build --chown=65532:65532 /image/ /
 USER 65532:65532
-ENV FLOTILLA_DATA=/data FLOTILLA_LISTEN=:7001 FLOTILLA_REFUSE_INSECURE=true
+ENV FLOTILLA_DATA=/data FLOTILLA_LISTEN=:7001
 VOLUME /data
 EXPOSE 7001/tcp 7001/udp 7241/tcp 2379/tcp
 STOPSIGNAL SIGTERM

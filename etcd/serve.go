@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/flotilla-kv/flotilla/internal/activity"
+	"github.com/flotilla-kv/flotilla/internal/webguard"
 	"github.com/flotilla-kv/flotilla/server/membudget"
 	"github.com/flotilla-kv/flotilla/server/muxport"
 )
@@ -117,7 +118,7 @@ func (s *Server) newGateway() (*gateway, error) {
 	})
 	mux.HandleFunc("GET /metrics", s.serveMetrics)
 	s.registerHealth(mux)
-	w.http = mux
+	w.http = webguard.Handler(mux, s.cfg.Hosts)
 	return w, nil
 }
 

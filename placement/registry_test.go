@@ -194,6 +194,27 @@ func TestAWipedNodeWithItsOldIDIsRefusedAndToldHowToJoin(t *testing.T) {
 	}
 }
 
+func TestANewPlainNodeJoinsEncryptedOnesOnlyOnRequest(t *testing.T) {
+	t.Parallel()
+	d := activeDriver(t, newMemKV())
+	for i, c := range []struct {
+		store uint64
+		key   string
+		allow bool
+		want  error
+	}{
+		{store: 1}, {store: 2, key: "k"}, // a conversion begins
+		{store: 1}, // the member repeats its join
+		{store: 3, want: ErrUnencrypted}, {store: 3, allow: true}, {store: 4, key: "other"},
+	} {
+		r := joining(c.store)
+		r.Node.StoreKeyId, r.AllowUnencrypted = c.key, c.allow
+		if _, err := join(t, d, r); !errors.Is(err, c.want) {
+			t.Errorf("join %d: %v, want %v", i, err, c.want)
+		}
+	}
+}
+
 func TestJoinsAreRefusedWithAReason(t *testing.T) {
 	t.Parallel()
 	d := activeDriver(t, newMemKV())

@@ -106,10 +106,12 @@ func TestPlainHTTPListsKeys(t *testing.T) {
 	}
 }
 
-func TestWebPagesCannotCallTheAPI(t *testing.T) {
+func TestWebPagesCannotCallAnyPort(t *testing.T) {
 	t.Parallel()
-	_, c := apiNode(t)
+	r, c := apiNode(t, func(cfg *Config) { cfg.Etcd, cfg.EtcdAdvertise = "127.0.0.1:0", "etcd.example:1" })
 	c.write(putOf("k", secret))
+	etcd, own := *c, *c
+	etcd.url, own.url = "http://"+r.server.etcdPorts[0].address(), "http://"+r.server.HTTPAddr()
 	for _, header := range [][2]string{
 		{"Origin", "https://page.example"}, {"Origin", "null"}, {"Origin", c.url},
 		{"Sec-Fetch-Site", "cross-site"}, {"Sec-Fetch-Site", "same-site"},
@@ -118,9 +120,17 @@ func TestWebPagesCannotCallTheAPI(t *testing.T) {
 		c.expect(403, "GET", "/v1/keys/k", "", header[:]...)
 		c.expect(403, "OPTIONS", "/v1/keys/k", "", header[:]...)
 		c.expect(403, "POST", "/v1/delete-range", `{"all":true}`, header[:]...)
+		etcd.expect(403, "POST", "/v3/kv/range", `{"key":"aw=="}`, header[:]...)
+		etcd.expect(403, "GET", "/metrics", "", header[:]...)
+		own.expect(403, "GET", "/metrics", "", header[:]...)
+		own.expect(403, "GET", "/debug/pprof/cmdline", "", header[:]...)
 	}
-	for _, header := range [][2]string{{"Host", "LocalHost:1"}, {"Host", "[::1]"}, {"Sec-Fetch-Site", "none"}} {
+	for _, header := range [][2]string{
+		{"Host", "LocalHost:1"}, {"Host", "[::1]"}, {"Host", "etcd.example"}, {"Sec-Fetch-Site", "none"},
+	} {
 		c.expect(200, "GET", "/v1/keys/k", "", header[:]...)
+		etcd.expect(200, "GET", "/version", "", header[:]...)
+		own.expect(200, "GET", "/healthz", "", header[:]...)
 	}
 }
 

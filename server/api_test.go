@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -473,15 +472,5 @@ func TestAPIDrains(t *testing.T) {
 	text, _ := io.ReadAll(lines.Body)
 	if codeOf(nil, err) != apipb.Code_UNAVAILABLE || !bytes.Contains(text, []byte(`{"error":{"code":"UNAVAILABLE"`)) {
 		t.Errorf("the watches ended with %v and %s", err, text)
-	}
-}
-
-// A reachable API port without TLS needs --insecure, even if the node's own port is on loopback.
-func TestAReachableAPIPortNeedsTLS(t *testing.T) {
-	t.Parallel()
-	cfg := testConfig(t)
-	cfg.API = net.JoinHostPort("", "0")
-	if r := run(t, cfg); r.err == nil || !strings.Contains(r.err.Error(), "--api :0 can be reached") {
-		t.Errorf("got %v", r.err)
 	}
 }

@@ -27,7 +27,7 @@ func testConfig(t *testing.T) Config {
 	return Config{
 		Machine: Machine{CPUFiles: fstest.MapFS{}}, // a busy test machine raises no alarms
 		Data:    t.TempDir() + "/d", Listen: "127.0.0.1:0", HTTP: "127.0.0.1:0",
-		CacheBytes: 8 << 20, Init: true,
+		CacheBytes: 8 << 20, Init: true, ForceInit: true,
 	}
 }
 

@@ -77,6 +77,11 @@ type Config struct {
 	Data string
 	// Init bootstraps a cluster if Data is empty and no address in Join belongs to one.
 	Init bool
+	// ForceInit makes Init bootstrap a cluster even if another one has used this node.
+	ForceInit bool
+	// InitRecord, if set, is a file outside Data in which the node notes that it has a cluster.
+	// Init then bootstraps no other.
+	InitRecord string
 	// Join lists addresses of cluster members. The node uses them while Data is empty, and later
 	// whenever no known member answers.
 	Join []string
@@ -94,10 +99,8 @@ type Config struct {
 	Certs string
 	// Plaintext also allows connections without TLS, while a cluster migrates to Certs.
 	Plaintext bool
-	// Insecure acknowledges that other machines can reach the node without TLS. If it is not set,
-	// the node logs a warning, and refuses to bootstrap such a cluster if the etcd API is enabled
-	// or RefuseInsecure is set.
-	Insecure, RefuseInsecure bool
+	// Insecure allows ports that other machines can reach without TLS.
+	Insecure bool
 	// JoinToken is used to obtain a certificate from a cluster member if Certs has none.
 	JoinToken string
 	// AuditLog is the file for denied calls and administrative commands. If it is empty, they go to
@@ -121,6 +124,8 @@ type Config struct {
 	OnOffHeap func(delta int64)
 	// StoreKeys encrypt the store. It is plain if there are none.
 	StoreKeys encfs.Keys
+	// AllowUnencrypted lets a new node without StoreKeys join a cluster that has encrypted nodes.
+	AllowUnencrypted bool
 	// EntryCacheBytes is the size of the Raft entry cache, and MemTableBytes that of a memtable.
 	EntryCacheBytes int64
 	MemTableBytes   int64

@@ -37,7 +37,8 @@
 //   - etcd.go, etcd_compactor.go: the etcd API's ports, backend and automatic compaction
 //   - txn_resolver.go, session_cleanup.go: cleanup after clients that have disappeared
 //   - diskfaults.go, slowdisk.go, long_links.go, cpu.go, evacuate.go: alarms, and shedding leaders
-//   - quotas.go: the persisted list of full prefixes
+//   - quotas.go, predecessors.go: the persisted lists of full prefixes and of replaced clusters
+//   - boot_second.go: the checks that keep a leftover --init from creating a second cluster
 //   - security.go: startup checks for TLS, and the persisted access list
 //   - status.go, metrics.go, http.go, resources.go: local status, HTTP endpoints, CPU and memory
 //

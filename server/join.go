@@ -264,6 +264,8 @@ func (s *Server) requestJoin(ctx context.Context, addr string) (*adminpb.JoinRep
 		// registering it.
 		Node: s.descriptor(rec.Node), ClusterId: cmp.Or(rec.ClusterID, s.cfg.Cluster),
 		Beginnings: s.startPositions(),
+		// A repaired node replaces one that was just as plain; see repair.Record.StoreKeyID.
+		AllowUnencrypted: s.cfg.AllowUnencrypted || s.repair.MustJoin(),
 	}
 	return callOnce(ctx, s, addr, joinTimeout,
 		func(ctx context.Context, conn *grpc.ClientConn) (*adminpb.JoinReply, error) {

@@ -6,7 +6,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -21,7 +20,6 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/rpc"
-	"github.com/flotilla-kv/flotilla/server/internal/alarm"
 )
 
 // certificates returns a directory with a CA, a node certificate for this machine, and a client
@@ -127,72 +125,36 @@ func wantWeb(t *testing.T, at string, ann *certs.Identity) {
 	}
 }
 
-// A reachable node without TLS starts, as in the first release, and warns at every start until
-// --insecure acknowledges it. With the etcd API, it creates no cluster without that flag.
-func TestAReachableNodeWithoutTLSWarns(t *testing.T) {
+// Each reachable port needs TLS or --insecure, at the first start and at every later one.
+func TestAReachablePortNeedsTLS(t *testing.T) {
 	t.Parallel()
-	cfg := testConfig(t)
-	cfg.Advertise, cfg.Listen = "127.0.0.1:1", ":0"
-	start := func() (warned bool, err error) {
-		s, err := New(cfg)
-		if err != nil {
-			return false, err
-		}
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		s.cfg.Ready = func(Info) { cancel() }
-		err = s.Run(ctx)
-		return slices.ContainsFunc(s.alarms.Active(), func(a alarm.Alarm) bool {
-			return a.Severity == alarm.Warning && strings.Contains(a.Text, "--insecure")
-		}), err
-	}
-	cfg.Etcd = "127.0.0.1:0"
-	if _, err := start(); err == nil || !strings.Contains(err.Error(), "--insecure") {
-		t.Fatalf("created with the etcd API: %v", err)
-	}
-	cfg.Etcd, cfg.RefuseInsecure = "", true
-	if _, err := start(); err == nil || !strings.Contains(err.Error(), "--insecure") {
-		t.Fatalf("created with --refuse-insecure: %v", err)
-	}
-	cfg.RefuseInsecure = false
-	for _, cfg.Insecure = range []bool{false, true, false} {
-		if warned, err := start(); err != nil || warned == cfg.Insecure {
-			t.Errorf("--insecure=%v: warned %v, %v", cfg.Insecure, warned, err)
+	for flag, expose := range map[string]option{
+		"--listen :0":          func(c *Config) { c.Listen, c.Advertise = ":0", "127.0.0.1:1" },
+		"--http :0":            func(c *Config) { c.HTTP = ":0" },
+		"--api :0":             func(c *Config) { c.API = ":0" },
+		"--etcd :0":            func(c *Config) { c.Etcd = ":0" },
+		"--etcd-keyspace a=:0": func(c *Config) { c.EtcdKeyspaces = []string{"a=:0"} },
+	} {
+		cfg := testConfig(t)
+		expose(&cfg)
+		for _, cfg.Insecure = range []bool{false, true, false} {
+			s, err := New(cfg)
+			if cfg.Insecure {
+				noErrors(t, err)
+				noErrors(t, s.Close())
+			} else if err == nil || !strings.Contains(err.Error(), flag+" can be reached") {
+				t.Fatalf("%s: %v", flag, err)
+			}
 		}
 	}
 }
 
-// A forgotten flag must not expose a node that has required TLS.
-func TestASecureNodeDoesNotRestartWithoutTLS(t *testing.T) {
+func TestTheCertificateMustNameTheAdvertisedHost(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t)
-	cfg.Listen, cfg.Advertise = ":0", "127.0.0.1:1"
-	start := func() error {
-		s, err := New(cfg)
-		if err != nil {
-			return err
-		}
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		s.cfg.Ready = func(Info) { cancel() }
-		return s.Run(ctx)
-	}
-	dir := certificates(t)
-	cfg.Certs = dir
-	if err := start(); err != nil {
-		t.Fatal(err)
-	}
-	cfg.Certs = ""
-	if err := start(); err == nil || !strings.Contains(err.Error(), "--insecure") {
-		t.Errorf("opened: %v", err)
-	}
-	cfg.Insecure = true
-	if err := start(); err != nil {
-		t.Errorf("with --insecure: %v", err)
-	}
-	cfg.Insecure, cfg.Certs, cfg.Advertise = false, dir, "db7:7001"
-	if err := start(); err == nil || !strings.Contains(err.Error(), "flotilla cert node db7") {
-		t.Errorf("with a certificate for another host: %v", err)
+	cfg.Certs, cfg.Advertise = certificates(t), "db7:7001"
+	if _, err := New(cfg); err == nil || !strings.Contains(err.Error(), "flotilla cert node db7") {
+		t.Errorf("got %v", err)
 	}
 }
 

@@ -76,5 +76,5 @@ func (s *Server) waitingMux(problem *atomic.Pointer[string]) http.Handler {
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
 		http.Error(w, "waiting: "+*problem.Load(), http.StatusServiceUnavailable)
 	})
-	return withDeadline(mux, httpRequestTimeout)
+	return s.guardHTTP(mux)
 }

@@ -76,9 +76,6 @@ func New(cfg Config) (*Server, error) {
 		}
 		return nil, errors.Join(err, s.auth.Close())
 	}
-	if err := s.checkTLS(); err != nil {
-		return nil, errors.Join(err, s.Close())
-	}
 	return s, nil
 }
 
@@ -117,6 +114,10 @@ func openPorts(cfg Config) (*Server, error) {
 	}
 	if s.advertise = s.cfg.Advertise; s.advertise == "" {
 		s.advertise = s.defaultAdvertise()
+	}
+	if err := s.checkTLS(); err != nil {
+		s.closePorts()
+		return nil, errors.Join(err, s.auth.Close())
 	}
 	return s, nil
 }
@@ -237,8 +238,7 @@ func (s *Server) Run(ctx context.Context) error {
 		return store.Explain(s.runNode(ctx))
 	})
 	err := g.Wait()
-	_ = s.grpcLn.Close() // already closed if it was served
-	_ = s.supportConn.Close()
+	s.closePorts() // those that were served are closed already
 	if cerr := s.store.Close(); cerr != nil {
 		err = errors.Join(err, fmt.Errorf("close the store: %w", cerr))
 	}

@@ -116,7 +116,9 @@ func (n *node) watchSplitBrain(ctx context.Context) error {
 		if seen := n.splitBrainSeen.Load(); seen != nil && time.Since(*seen) > splitBrainAlarmFor {
 			n.s.alarms.Clear(splitBrainAlarm)
 		}
-		addrs := turns.addresses(nil, n.silentMembers(ctx), n.self, time.Now())
+		silent := n.silentMembers(ctx)
+		n.silent.Store(silent)
+		addrs := turns.addresses(nil, silent, n.self, time.Now())
 		at := n.s.decommissionedAt(metadata.AppendToOutgoingContext(ctx, drivesKey,
 			strconv.FormatUint(uint64(n.self), 10)), addrs, joinTimeout)
 		if at != "" {

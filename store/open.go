@@ -130,6 +130,9 @@ func (s *Store) open() error {
 		return unreadable(s.o.Dir, err, "check the directory's permissions")
 	}
 	s.resealSetAside()
+	if s.o.FS == nil {
+		s.makePrivate()
+	}
 	return nil
 }
 
@@ -436,7 +439,7 @@ func makeDirs(f vfs.FS, dir string) error {
 		}
 		d = up
 	}
-	if err := f.MkdirAll(dir, 0o755); err != nil {
+	if err := f.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
 	for _, p := range parents {

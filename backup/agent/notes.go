@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
@@ -20,6 +21,8 @@ type siteNotes struct {
 
 	revoked   map[string]bool // the keys that this tenure has stored
 	revokedAt time.Time       // when the nodes were last queried
+
+	predecessors []uint64 // as last stored
 }
 
 // refresh follows each read of the mode. The next call repeats what has failed.
@@ -28,6 +31,9 @@ func (n *siteNotes) refresh(ctx context.Context) {
 	defer cancel()
 	if err := n.noteDemotion(ctx); err != nil {
 		n.Logger.Debug("cannot note that the cluster is offline", "error", err)
+	}
+	if err := n.notePredecessors(ctx); err != nil {
+		n.Logger.Debug("cannot note the cluster's predecessors", "error", err)
 	}
 	if err := n.noteRevocations(ctx); err != nil {
 		n.Logger.Debug("cannot note the revoked certificates", "error", err)
@@ -50,6 +56,21 @@ func (n *siteNotes) noteRevocations(ctx context.Context) error {
 		}
 	}
 	return err
+}
+
+// notePredecessors stores the clusters that this one has replaced.
+func (n *siteNotes) notePredecessors(ctx context.Context) error {
+	all := n.modes.Record().GetPredecessors()
+	for _, id := range all {
+		if slices.Contains(n.predecessors, id) {
+			continue
+		}
+		if err := n.Backup.WriteNote(ctx, format.Predecessor(id)); err != nil {
+			return err
+		}
+	}
+	n.predecessors = all
+	return nil
 }
 
 // noteDemotion stores where the lost writes end. Readers check that the log reaches that version.

@@ -18,6 +18,7 @@
 //	note-doubt-SEQUENCE-FROM-TO              times of day in doubt; TO is 0 while the skew lasts
 //	note-step-TO-BY-0000000000000000         the cluster time jumped forward
 //	note-promoted-TIMELINE-VERSION-MAC       a standby took over with the versions up to VERSION
+//	note-predecessor-CLUSTER-0-0             the backup's cluster has replaced that one
 //
 // A timeline is one unbroken log with its base backups. Numbers are 16 hex digits, and SHA is the
 // SHA-256 of the stored bytes. TO comes first, so that a listing from a timestamp finds exactly the

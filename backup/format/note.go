@@ -106,7 +106,9 @@ func IsNote(name string) bool {
 	_, promotion := parseNote(promotionPrefix, name)
 	_, demotion := parseNote(demotionPrefix, name)
 	_, revoked := parseNote(revokedPrefix, name)
-	return revoked || promotion || demotion || fork || retention || clock || doubt || step || load
+	_, predecessor := parseNote(predecessorPrefix, name)
+	return revoked || promotion || demotion || fork || retention || clock || doubt || step ||
+		load || predecessor
 }
 
 type noteFields [3]uint64

@@ -210,6 +210,7 @@ func (s *standby) takeOver(ctx context.Context, fresh *metapb.StandbyRecord) err
 	err := s.mode.Set(ctx, mode.Offline, metapb.ReasonStandby, func(r *metapb.ModeRecord) {
 		r.Standby, r.BeforeRestore, r.Demoted = cmp.Or(fresh, r.Standby), nil, false
 		r.Standby.SkipAccess = r.Standby.SkipAccess || s.o.SkipAccess
+		s.notePrimary(r)
 	})
 	if s.mode.Owns() {
 		s.held, s.o.Replace = true, false // the record now says whether a copy is needed

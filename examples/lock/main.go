@@ -104,7 +104,8 @@ func (s *demo) run(ctx context.Context, w Worker, workers int) error {
 	if err != nil {
 		return err
 	}
-	server := &http.Server{Handler: s, ReadHeaderTimeout: time.Minute}
+	handler := http.NewCrossOriginProtection().Handler(s) // web pages must not write to the ledger
+	server := &http.Server{Handler: handler, ReadHeaderTimeout: time.Minute}
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = server.Serve(listener) }) // returns when the server is closed
 	defer serving.Wait()

@@ -2831,12 +2831,13 @@ func (x *TransferLeaderReply) GetLeaderNode() uint64 {
 }
 
 type JoinRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          *metapb.NodeDescriptor `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                              // node_id 0 when new
-	ClusterId     uint64                 `protobuf:"fixed64,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // 0 when new
-	Beginnings    []*metapb.Beginning    `protobuf:"bytes,3,rep,name=beginnings,proto3" json:"beginnings,omitempty"`                  // as in Hello, with the same check
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Node             *metapb.NodeDescriptor `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                                                  // node_id 0 when new
+	ClusterId        uint64                 `protobuf:"fixed64,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`                     // 0 when new
+	Beginnings       []*metapb.Beginning    `protobuf:"bytes,3,rep,name=beginnings,proto3" json:"beginnings,omitempty"`                                      // as in Hello, with the same check
+	AllowUnencrypted bool                   `protobuf:"varint,4,opt,name=allow_unencrypted,json=allowUnencrypted,proto3" json:"allow_unencrypted,omitempty"` // a new node without a store key may join encrypted ones
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *JoinRequest) Reset() {
@@ -2888,6 +2889,13 @@ func (x *JoinRequest) GetBeginnings() []*metapb.Beginning {
 		return x.Beginnings
 	}
 	return nil
+}
+
+func (x *JoinRequest) GetAllowUnencrypted() bool {
+	if x != nil {
+		return x.AllowUnencrypted
+	}
+	return false
 }
 
 type JoinReply struct {
@@ -6387,14 +6395,15 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\ato_node\x18\x02 \x01(\x04R\x06toNode\"6\n" +
 	"\x13TransferLeaderReply\x12\x1f\n" +
 	"\vleader_node\x18\x01 \x01(\x04R\n" +
-	"leaderNode\"\x99\x01\n" +
+	"leaderNode\"\xc6\x01\n" +
 	"\vJoinRequest\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\x06R\tclusterId\x128\n" +
 	"\n" +
 	"beginnings\x18\x03 \x03(\v2\x18.flotilla.meta.BeginningR\n" +
-	"beginnings\"\x8b\x03\n" +
+	"beginnings\x12+\n" +
+	"\x11allow_unencrypted\x18\x04 \x01(\bR\x10allowUnencrypted\"\x8b\x03\n" +
 	"\tJoinReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x06R\tclusterId\x12\x17\n" +

@@ -414,6 +414,8 @@ type ModeRecord struct {
 	// demoted, and the highest that no longer takes it offline.
 	SeenPromotion uint64 `protobuf:"fixed64,11,opt,name=seen_promotion,json=seenPromotion,proto3" json:"seen_promotion,omitempty"`
 	VoidPromotion uint64 `protobuf:"fixed64,12,opt,name=void_promotion,json=voidPromotion,proto3" json:"void_promotion,omitempty"`
+	// The clusters that this one has replaced, newest first. Their clients may continue here.
+	Predecessors  []uint64 `protobuf:"fixed64,13,rep,packed,name=predecessors,proto3" json:"predecessors,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -532,6 +534,13 @@ func (x *ModeRecord) GetVoidPromotion() uint64 {
 	return 0
 }
 
+func (x *ModeRecord) GetPredecessors() []uint64 {
+	if x != nil {
+		return x.Predecessors
+	}
+	return nil
+}
+
 // StandbyRecord is the progress of a standby. Its timestamps are the primary's, unless noted.
 type StandbyRecord struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -551,6 +560,7 @@ type StandbyRecord struct {
 	Planned    bool   `protobuf:"varint,12,opt,name=planned,proto3" json:"planned,omitempty"`     // the primary had stopped by that version, so no write is lost
 	// The user of the standby's service, whom other users' commands keep if the primary lacks it.
 	ServiceUser   string `protobuf:"bytes,13,opt,name=service_user,json=serviceUser,proto3" json:"service_user,omitempty"`
+	Cluster       uint64 `protobuf:"fixed64,14,opt,name=cluster,proto3" json:"cluster,omitempty"` // the primary's ID, for a promotion without the backup; 0: unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -676,6 +686,13 @@ func (x *StandbyRecord) GetServiceUser() string {
 	return ""
 }
 
+func (x *StandbyRecord) GetCluster() uint64 {
+	if x != nil {
+		return x.Cluster
+	}
+	return 0
+}
+
 var File_proto_metapb_backups_proto protoreflect.FileDescriptor
 
 const file_proto_metapb_backups_proto_rawDesc = "" +
@@ -718,7 +735,7 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\fR\x05state\x12\x12\n" +
 	"\x04full\x18\x06 \x01(\bR\x04full\x12\x18\n" +
-	"\arefused\x18\a \x01(\bR\arefused\"\xfe\x03\n" +
+	"\arefused\x18\a \x01(\bR\arefused\"\xa2\x04\n" +
 	"\n" +
 	"ModeRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x120\n" +
@@ -736,7 +753,8 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	" \x01(\x06R\n" +
 	"reinstated\x12%\n" +
 	"\x0eseen_promotion\x18\v \x01(\x06R\rseenPromotion\x12%\n" +
-	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\"\xef\x02\n" +
+	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\x12\"\n" +
+	"\fpredecessors\x18\r \x03(\x06R\fpredecessors\"\x89\x03\n" +
 	"\rStandbyRecord\x12\x16\n" +
 	"\x06backup\x18\x01 \x01(\tR\x06backup\x12\x1a\n" +
 	"\blocation\x18\x02 \x01(\tR\blocation\x12\x1a\n" +
@@ -752,7 +770,8 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	" \x01(\bR\x05drill\x12\x1c\n" +
 	"\tcommitted\x18\v \x01(\bR\tcommitted\x12\x18\n" +
 	"\aplanned\x18\f \x01(\bR\aplanned\x12!\n" +
-	"\fservice_user\x18\r \x01(\tR\vserviceUserB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
+	"\fservice_user\x18\r \x01(\tR\vserviceUser\x12\x18\n" +
+	"\acluster\x18\x0e \x01(\x06R\aclusterB.Z,github.com/flotilla-kv/flotilla/proto/metapbb\x06proto3"
 
 var (
 	file_proto_metapb_backups_proto_rawDescOnce sync.Once

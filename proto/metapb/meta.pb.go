@@ -2250,6 +2250,8 @@ type NodeReportReply struct {
 	Quotas           *QuotaStates `protobuf:"bytes,15,opt,name=quotas,proto3" json:"quotas,omitempty"`                         // absent if the driver has not read the quotas yet
 	WantMarks        bool         `protobuf:"varint,16,opt,name=want_marks,json=wantMarks,proto3" json:"want_marks,omitempty"` // the full report must list the dormant replicas too
 	Wake             []uint64     `protobuf:"varint,17,rep,packed,name=wake,proto3" json:"wake,omitempty"`                     // ranges whose dormant replicas must hold an election
+	Predecessors     []uint64     `protobuf:"fixed64,18,rep,packed,name=predecessors,proto3" json:"predecessors,omitempty"`    // of ModeRecord; valid only together with backup_checkpoint
+	Standby          bool         `protobuf:"varint,19,opt,name=standby,proto3" json:"standby,omitempty"`                      // likewise
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2394,6 +2396,20 @@ func (x *NodeReportReply) GetWake() []uint64 {
 		return x.Wake
 	}
 	return nil
+}
+
+func (x *NodeReportReply) GetPredecessors() []uint64 {
+	if x != nil {
+		return x.Predecessors
+	}
+	return nil
+}
+
+func (x *NodeReportReply) GetStandby() bool {
+	if x != nil {
+		return x.Standby
+	}
+	return false
 }
 
 // QuotaSet holds all quotas. It is stored in the system range.
@@ -3885,7 +3901,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\aprocess\x18\x03 \x01(\tR\aprocess\x12\x14\n" +
-	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xe6\x05\n" +
+	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xa4\x06\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
@@ -3904,7 +3920,9 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x06quotas\x18\x0f \x01(\v2\x1a.flotilla.meta.QuotaStatesR\x06quotas\x12\x1d\n" +
 	"\n" +
 	"want_marks\x18\x10 \x01(\bR\twantMarks\x12\x12\n" +
-	"\x04wake\x18\x11 \x03(\x04R\x04wakeB\v\n" +
+	"\x04wake\x18\x11 \x03(\x04R\x04wake\x12\"\n" +
+	"\fpredecessors\x18\x12 \x03(\x06R\fpredecessors\x12\x18\n" +
+	"\astandby\x18\x13 \x01(\bR\astandbyB\v\n" +
 	"\t_standingB\x14\n" +
 	"\x12_backup_checkpoint\"8\n" +
 	"\bQuotaSet\x12,\n" +

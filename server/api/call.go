@@ -99,7 +99,7 @@ type call struct {
 
 	foreign   bool       // another cluster has issued the request's versions; see cluster.go
 	ifDemoted apipb.Code // replaces UNAVAILABLE if the cluster is demoted
-	demoted   bool       // set by end: the caller should connect again
+	demoted   bool       // the caller should connect again
 	sent      bool       // the response's header has been sent
 }
 
@@ -150,9 +150,16 @@ func (c *call) uncount() {
 	}
 }
 
-// begin authenticates and admits a call. The caller must call end, even after an error.
-func (s *Server) begin(ctx context.Context, m *method, from *peer.Peer) (c *call, err error) {
-	if c = s.newCall(ctx, m, from); s.cfg.Auth == nil {
+// begin authenticates and admits a call. follows has the values of its followsHeader. The caller
+// must call end, even after an error.
+func (s *Server) begin(
+	ctx context.Context, m *method, from *peer.Peer, follows []string,
+) (c *call, err error) {
+	c = s.newCall(ctx, m, from)
+	if err := c.checkFollows(follows); err != nil {
+		return c, err
+	}
+	if s.cfg.Auth == nil {
 		return c, c.admit(false)
 	}
 	switch c.caller, err = s.cfg.Auth.Caller(ctx); {

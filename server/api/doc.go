@@ -14,7 +14,7 @@
 //   - grpc.go, http.go, http_keys.go, http_text.go, json.go: the transports
 //   - http_base64.go, http_missing.go: mistakes in JSON that protojson would accept
 //   - cluster.go: versions that another cluster has issued
-//   - browser.go: the guards against web pages
+//   - predecessors.go: clients that come from another cluster
 //   - memory.go: what a call reserves from the node's budget
 //
 // # Rejected alternatives

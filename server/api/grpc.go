@@ -67,7 +67,8 @@ func (m *method) newRequest() proto.Message { return m.request.ProtoReflect().Ne
 
 func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 	from, _ := peer.FromContext(stream.Context())
-	c, err := s.begin(stream.Context(), m, from)
+	follows := metadata.ValueFromIncomingContext(stream.Context(), followsKey)
+	c, err := s.begin(stream.Context(), m, from, follows)
 	if err == nil {
 		err = c.runGRPC(stream)
 	}
@@ -78,7 +79,7 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 	if e == nil {
 		return nil
 	}
-	stream.SetTrailer(s.cluster) // after a header, gRPC's retry policies would not apply
+	stream.SetTrailer(s.lineage.Load().metadata) // after a header, gRPC's retry policies would not apply
 	trailers := metadata.Pairs("flotilla-code", e.Code.String(),
 		"flotilla-maybe-applied", strconv.FormatBool(e.MaybeApplied))
 	if e.Code == apipb.Code_CONDITION_FAILED {
@@ -166,7 +167,7 @@ func (t grpcTransport) transmit(data []byte, _ bool) error {
 	c, stream := t.c, t.stream
 	if !c.sent {
 		c.sent = true
-		_ = stream.SetHeader(c.s.cluster) // if it fails, so does SendMsg
+		_ = stream.SetHeader(c.s.lineage.Load().metadata) // if it fails, so does SendMsg
 	}
 	c.charge(len(data))
 	out := c.claim.Hold(&framecodec.Raw{Data: data})

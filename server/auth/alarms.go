@@ -17,9 +17,8 @@ const (
 	warnEvery = 12 * time.Hour
 )
 
-// Monitor raises, clears and logs the TLS and certificate alarms until ctx is done. exposed lists
-// the addresses that other machines can reach without TLS; it is empty if --insecure is set.
-func (m *Manager) Monitor(ctx context.Context, alarms *alarm.Set, exposed []string) error {
+// Monitor raises, clears and logs the TLS and certificate alarms until ctx is done.
+func (m *Manager) Monitor(ctx context.Context, alarms *alarm.Set) error {
 	type entry struct {
 		text string
 		at   time.Time
@@ -27,7 +26,7 @@ func (m *Manager) Monitor(ctx context.Context, alarms *alarm.Set, exposed []stri
 	logged := map[string]entry{}
 	for {
 		now := time.Now()
-		for _, a := range m.checkCertificates(now, exposed) {
+		for _, a := range m.checkCertificates(now) {
 			if a.Text == "" {
 				if alarms.Clear(a.Name) {
 					m.logger.Info("alarm cleared", "alarm", a.Name)
@@ -54,7 +53,7 @@ func (m *Manager) Monitor(ctx context.Context, alarms *alarm.Set, exposed []stri
 
 // checkCertificates reloads the certificates and returns all their alarms. An inactive alarm has no
 // text.
-func (m *Manager) checkCertificates(now time.Time, exposed []string) []alarm.Alarm {
+func (m *Manager) checkCertificates(now time.Time) []alarm.Alarm {
 	text := func(before string, causes []string) string {
 		causes = slices.DeleteFunc(causes, func(cause string) bool { return cause == "" })
 		if len(causes) == 0 {
@@ -74,12 +73,8 @@ func (m *Manager) checkCertificates(now time.Time, exposed []string) []alarm.Ala
 		shedLeaders = shedLeaders || id == m.Identity && c.Invalid != ""
 	}
 	noTLS := ""
-	switch {
-	case m.plaintext:
+	if m.plaintext {
 		noTLS = "accepts connections without TLS: restart it without --accept-plaintext when all nodes and clients have certificates"
-	case len(exposed) > 0:
-		noTLS = "runs without TLS, so anyone who reaches " + strings.Join(exposed, " or ") +
-			" can read and write everything: start it with --certs DIR, or with --insecure if the network is private"
 	}
 	return []alarm.Alarm{
 		{

@@ -59,7 +59,7 @@ func (n *Node) launch() {
 	cfg := server.Config{
 		Data: dataDir, Listen: ip + NativePort, HTTP: ip + HTTPPort, API: ip + APIPort,
 		Etcd: ip + EtcdPort, CacheBytes: 8 << 20, MemTableBytes: 4 << 20, Init: first,
-		Ready: func(i server.Info) { ready <- i },
+		Ready: func(i server.Info) { ready <- i }, ForceInit: true,
 		Certs: n.Certs, JoinToken: n.JoinToken,
 	}
 	if s.secure && n.JoinToken == "" && !certs.HasNode(n.Certs) {

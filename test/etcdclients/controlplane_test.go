@@ -125,7 +125,7 @@ func peerPort(i int) int { return nodePorts + 3*i }
 func flotillaMember(t *testing.T, i int) *exec.Cmd {
 	how := "--join=" + address(peerPort(0))
 	if i == 0 {
-		how = "--init"
+		how = "--force-init"
 	}
 	return exec.Command(built(t, "flotilla-node"), "start", how, "--data", t.TempDir(),
 		"--listen", address(peerPort(i)), "--http", address(peerPort(i)+1), "--etcd", address(peerPort(i)+2))

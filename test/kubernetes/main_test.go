@@ -78,7 +78,7 @@ func run(m *testing.M) (code int, err error) {
 			"--etcd", at[2],
 		}
 		if i == 0 {
-			args = append(args, "--init")
+			args = append(args, "--force-init")
 		} else {
 			args = append(args, "--join", addresses[0])
 		}

@@ -39,9 +39,9 @@ func startApart(t *testing.T, n int, flags ...string) (*cluster, *network) {
 			Listen: net.address(i, "7001", ":"), HTTP: net.address(i, "7081", ":"),
 			Data: filepath.Join(dir, "data"), LogPath: filepath.Join(dir, "log"),
 		}
-		p.Flags = []string{"start", "--listen", p.Listen, "--http", p.HTTP, "--data", p.Data}
+		p.Flags = []string{"start", "--listen", p.Listen, "--http", p.HTTP, "--data", p.Data, "--insecure"}
 		if i == 1 {
-			p.Flags = append(p.Flags, "--init", "--insecure")
+			p.Flags = append(p.Flags, "--init")
 		} else {
 			p.Flags = append(p.Flags, "--join", strings.Join(join, ","))
 		}

@@ -51,6 +51,10 @@ func (n *Node) Start() {
 	line := slices.Concat(n.Wrapper, []string{n.Executable}, n.Flags)
 	cmd := exec.Command(line[0], line[1:]...)
 	cmd.Env = append(os.Environ(), n.Env...)
+	// This saves two seconds for each cluster. Earlier releases would reject it as a flag.
+	if _, err := os.Stat(n.Data); err != nil && slices.Contains(n.Flags, "--init") {
+		cmd.Env = append(cmd.Env, "FLOTILLA_FORCE_INIT=true")
+	}
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.SysProcAttr = DieWithParent()
 	if err := cmd.Start(); err != nil {

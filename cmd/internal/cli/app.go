@@ -57,7 +57,9 @@ func (a *App) Bind(root *cobra.Command) {
 	SetChoices(flags, "output", "table", "json")
 	root.PersistentPreRunE = func(cmd *cobra.Command, args []string) error {
 		if a.session == nil {
-			WarnAboutVariables(cmd)
+			if err := CheckVariables(cmd); err != nil {
+				return err
+			}
 		}
 		if err := RefuseEmpty(cmd, a.words, args); err != nil {
 			return err

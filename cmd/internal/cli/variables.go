@@ -18,17 +18,17 @@ const variablePrefix = "FLOTILLA_"
 // so each accepts those of the others. TestEveryDocumentedVariableIsKnown keeps the lists complete.
 const (
 	nodeVariables = `
-		API API_REQUEST_TTL SNAPSHOT_RATE
+		ALLOW_UNENCRYPTED API API_REQUEST_TTL FORCE_INIT INIT_RECORD SNAPSHOT_RATE
 		ACCEPT_PLAINTEXT ADVERTISE ADVERTISE_CLIENTS AUDIT_LOG AUTO_INIT AUTO_REPAIR
 		BOOTSTRAP_AFTER CACHE_SIZE CERTS CHECK_EVERY CLUSTER DATA DEAD_AFTER DRAIN_TIMEOUT ETCD
 		ETCD_ADVERTISE ETCD_CERT_FILE ETCD_CIPHER_SUITES ETCD_CLIENT_CERT_AUTH
 		ETCD_CLIENT_CRL_FILE ETCD_KEYSPACE ETCD_KEY_FILE ETCD_MAX_REQUEST_BYTES ETCD_MAX_TXN_OPS
 		ETCD_QUOTA ETCD_TLS_MIN_VERSION ETCD_TRUSTED_CA_FILE ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL
-		FAIR_SHARES FOUND_AFTER GC_WINDOW HTTP INIT INSECURE JOIN JOIN_TOKEN LEASE_READS LISTEN
+		FAIR_SHARES GC_WINDOW HTTP INIT INSECURE JOIN JOIN_TOKEN LEASE_READS LISTEN
 		LOAD_SPLIT_CPU LOAD_SPLIT_OPS LOCALITY LOG_FORMAT LOG_LEVEL MAX_LOADED_REPLICAS MAX_PEERS
 		MAX_VALUE_SIZE MERGE_AFTER MERGE_BELOW METRICS_BY_PERMISSION NODE OPEN_HTTP RAFT_WORKERS
-		RANGE_SIZE READ_WORKERS REFUSE_INSECURE
-		REPLICATION RESERVE ROW_CACHE_SIZE SCRUB_EVERY SHARDS SLOW_REQUEST SUPPORT_DURATION
+		RANGE_SIZE READ_WORKERS
+		REPLICATION RESERVE ROW_CACHE_SIZE SCRUB_EVERY SLOW_REQUEST SUPPORT_DURATION
 		STORE_KEY STORE_KEY_COMMAND SUPPORT_INTERVAL USER_RATE`
 	clientVariables = `
 		API_ENDPOINTS BACKUP BACKUP_FLAGS BACKUP_KEY CONTEXT ENDPOINTS FROM_PASSWORD LOCK_ENDPOINTS LOCK_NAME
@@ -48,7 +48,10 @@ var (
 
 // UnknownVariable is a FLOTILLA_ variable that no binary reads. Its value may be a secret, and is
 // never shown.
-type UnknownVariable struct{ Name, Advice string }
+type UnknownVariable struct {
+	Name, Advice string
+	similar      string // the known name that it resembles, without the prefix; may be empty
+}
 
 // UnknownVariables returns the unknown variables in the result of os.Environ.
 func UnknownVariables(environ []string) (unknown []UnknownVariable) {
@@ -61,9 +64,12 @@ func UnknownVariables(environ []string) (unknown []UnknownVariable) {
 			testVariable.MatchString(name) || serviceLink.MatchString(entry) {
 			continue
 		}
-		v := UnknownVariable{humanize.Printable(ShortWord(name)), "correct its name, or unset it"}
-		if similar := Nearest(setting, known...); similar != "" {
-			v.Advice = "did you mean " + variablePrefix + similar + "?"
+		v := UnknownVariable{
+			humanize.Printable(ShortWord(name)), "correct its name, or unset it",
+			Nearest(setting, known...),
+		}
+		if v.similar != "" {
+			v.Advice = "did you mean " + variablePrefix + v.similar + "?"
 		}
 		unknown = append(unknown, v)
 	}
@@ -73,16 +79,22 @@ func UnknownVariables(environ []string) (unknown []UnknownVariable) {
 // SupervisorFlag marks the second process of flotilla lock.
 const SupervisorFlag = "supervisor"
 
-// WarnAboutVariables prints a warning for each unknown variable, unless the user did not run cmd
-// directly.
-func WarnAboutVariables(cmd *cobra.Command) {
+// CheckVariables returns an error if an unknown variable resembles a client's setting that is
+// unset, because the command might then use the wrong cluster, user or backup. Other variables may
+// be a script's own, and cause a warning. It does nothing unless the user has run cmd directly.
+func CheckVariables(cmd *cobra.Command) error {
 	if cmd.Name() == cobra.ShellCompRequestCmd || cmd.Flags().Changed(SupervisorFlag) {
-		return
+		return nil
 	}
 	for _, v := range UnknownVariables(os.Environ()) {
+		unset := os.Getenv(variablePrefix+v.similar) == ""
+		if unset && slices.Contains(strings.Fields(clientVariables+" CERTS"), v.similar) {
+			return Usagef("unknown variable %s; %s", v.Name, v.Advice)
+		}
 		cmd.PrintErrf("%s: warning: ignoring the unknown variable %s; %s\n",
 			cmd.Root().Name(), v.Name, v.Advice)
 	}
+	return nil
 }
 
 // ChildEnvironment returns the environment in which another process uses the same cluster and

@@ -132,7 +132,7 @@ func (c *cluster) command(id ids.NodeID, listen ports) *exec.Cmd {
 	relay := c.network.relays[id]
 	join := "--join=" + c.network.relays[1].main.String()
 	if id == 1 {
-		join = "--init"
+		join = "--force-init" // the addresses are new
 	}
 	cmd := exec.Command(c.binary, "start", join,
 		"--data="+filepath.Join(c.dir, id.String()), fmt.Sprintf("--cluster=%016x", c.id),

@@ -58,7 +58,9 @@ func run(ctx context.Context, args []string, drivers ...Driver) int {
 	complete.Install(root, nil, args)
 	root.SetArgs(args)
 	root.PersistentPreRunE = func(c *cobra.Command, operands []string) error {
-		cli.WarnAboutVariables(c)
+		if err := cli.CheckVariables(c); err != nil {
+			return usageError{err}
+		}
 		if err := cli.RefuseEmpty(c, args, operands); err != nil {
 			return usageError{err}
 		}

@@ -10,7 +10,14 @@ import (
 	"github.com/flotilla-kv/flotilla/server"
 )
 
-func (f *flags) registerAutoInit(fs *pflag.FlagSet) {
+// registerInit defines the flags that create a cluster.
+func (f *flags) registerInit(fs *pflag.FlagSet) {
+	fs.BoolVar(&f.cfg.Init, "init", false,
+		"create a new cluster if the data directory is empty, --join finds no existing cluster,\nand none calls this address within two seconds")
+	fs.BoolVar(&f.cfg.ForceInit, "force-init", false,
+		"like --init, but at once, even if a cluster has used this address or --init-record exists")
+	fs.StringVar(&f.cfg.InitRecord, "init-record", "",
+		"file outside the data directory in which the node notes its cluster, so that --init works\nonly once")
 	fs.BoolVar(&f.autoInit, "auto-init", false,
 		"for nodes that share one --join list of all nodes: the first one listed creates the\ncluster, once all the others confirm that they belong to none")
 }

@@ -83,7 +83,7 @@ func newCluster(t testing.TB, n int) *cluster {
 		p.args = []string{"start", "--data", filepath.Join(c.dir, fmt.Sprint(i+1)),
 			"--listen", p.grpc, "--http", p.http, "--cache-size", "8MiB"}
 		if i == 0 {
-			p.args = append(p.args, "--init")
+			p.args = append(p.args, "--force-init")
 		} else {
 			p.args = append(p.args, "--join", c.nodes[0].grpc)
 		}

@@ -44,6 +44,8 @@ const (
 func Main() { os.Exit(run(os.Args[1:])) }
 
 func run(args []string) int {
+	// Pebble creates its files with mode 0666. Those of the debug commands hold data too.
+	syscall.Umask(0o077)
 	// A node outlives its terminal and the reader of its output (see cli.Log).
 	signal.Ignore(syscall.SIGPIPE, syscall.SIGHUP)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -106,10 +108,11 @@ func command() *cobra.Command {
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.PersistentPreRun = func(cmd *cobra.Command, _ []string) {
-		if cmd.Name() != "start" { // which warns in its log's format
-			cli.WarnAboutVariables(cmd)
+	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		if cmd.Name() == "start" { // which rejects all unknown variables
+			return nil
 		}
+		return cli.CheckVariables(cmd)
 	}
 	root.SuggestionsMinimumDistance = 2
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {

@@ -56,14 +56,21 @@ func TestOversizedWordsAreRefusedBriefly(t *testing.T) {
 	}
 }
 
-func TestAnUnknownVariableIsOneWarning(t *testing.T) {
+func TestAMisspelledVariableIsAnErrorAndAnyOtherOneWarning(t *testing.T) {
 	isolate(t)
-	t.Setenv("FLOTILLA_TOKNE", "secret")
 	s, _ := newShell(t)
-	code, _, text := s.run("put a 1\nget a", "shell")
-	if code != 0 || strings.Count(text, "FLOTILLA_TOKNE; did you mean FLOTILLA_TOKEN?") != 1 ||
-		strings.Contains(text, "secret") {
-		t.Errorf("exit %d: %s", code, text)
+	for _, c := range []struct {
+		name, says string
+		exit       int
+	}{
+		{"FLOTILLA_OF_A_SCRIPT", "ignoring the unknown variable FLOTILLA_OF_A_SCRIPT", cli.ExitOK},
+		{"FLOTILLA_TOKNE", "FLOTILLA_TOKNE; did you mean FLOTILLA_TOKEN?", cli.ExitUsage},
+	} {
+		t.Setenv(c.name, "secret")
+		code, _, text := s.run("put a 1\nget a", "shell")
+		if code != c.exit || strings.Count(text, c.says) != 1 || strings.Contains(text, "secret") {
+			t.Errorf("%s: exit %d: %s", c.name, code, text)
+		}
 	}
 	for entry, want := range map[string]int{
 		"FLOTILLA_PORT=7001": 1, "flotilla_data=d": 1, "FLOTILLA_=": 1, "FLOTILLA_TEST_AS_NODE=1": 0,
