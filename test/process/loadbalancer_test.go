@@ -24,17 +24,23 @@ const balancerAddress = "127.0.0.1:7240"
 // startBalancer runs haproxy or nginx in the hub, with the settings from the manual.
 func startBalancer(t *testing.T, n *network, name string) {
 	t.Helper()
+	runBalancer(t, name, within(n.hub()), "10.0.0.", n.prefix+".")
+}
+
+// runBalancer is startBalancer with pairs of old and new text for the settings.
+func runBalancer(t *testing.T, name string, wrapper []string, replacements ...string) {
+	t.Helper()
 	page, err := os.ReadFile("../../docs/operate/load-balancers.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, config, _ := strings.Cut(string(page), "```"+name+"\n")
 	config, _, _ = strings.Cut(config, "```")
-	config = strings.ReplaceAll(config, "10.0.0.", n.prefix+".")
+	config = strings.NewReplacer(replacements...).Replace(config)
 	dir := t.TempDir()
 	file := filepath.Join(dir, "config")
 	p := &process{
-		T: t, Wrapper: within(n.hub()), Executable: name, LogPath: filepath.Join(dir, "log"),
+		T: t, Wrapper: wrapper, Executable: name, LogPath: filepath.Join(dir, "log"),
 		Flags: []string{"-db", "-n", "200", "-f", file},
 	}
 	if name == "nginx" {
@@ -88,7 +94,7 @@ func TestLoadBalancersAvoidCutOffAndStoppingNodes(t *testing.T) { forEachBalance
 
 func TestLoadBalancersDoNotDelayWatches(t *testing.T) {
 	forEachBalancer(t, func(t *testing.T, name string) {
-		c, n := startApart(t, 1, "--api", ":7241", "--insecure")
+		c, n := startApart(t, 1, "--api", ":7241")
 		direct := n.address(1, "7241", ":")
 		put := func(at string) error { return hubRequest(n, "PUT", at+"/v1/keys/k", time.Minute) }
 		c.poll("a direct write", func() error { return put(direct) })
@@ -144,7 +150,7 @@ func forEachBalancer(t *testing.T, test func(t *testing.T, name string)) {
 
 func testBalancer(t *testing.T, name string) {
 	const key = balancerAddress + "/v1/keys/k"
-	c, n := startApart(t, 3, "--api", ":7241", "--insecure")
+	c, n := startApart(t, 3, "--api", ":7241")
 	await := func(method, url string) {
 		c.poll(url, func() error { return hubRequest(n, method, url, time.Minute) })
 	}
