@@ -14,7 +14,7 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 logging.basicConfig()
-db = flotilla.AsyncClient(tasks_join=False, strict_none=True)  # $FLOTILLA_API_ENDPOINTS
+db = flotilla.AsyncClient()  # $FLOTILLA_API_ENDPOINTS
 
 
 @db.transactional

@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl
 import flotilla
 
 logging.basicConfig()
-db = flotilla.Client(tasks_join=False, strict_none=True)  # $FLOTILLA_API_ENDPOINTS
+db = flotilla.Client()  # $FLOTILLA_API_ENDPOINTS
 
 
 @db.transactional

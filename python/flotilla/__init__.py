@@ -7,7 +7,17 @@ with flotilla.Client("127.0.0.1:7241") as db:
     assert db.get("greeting") == b"hello"
 """
 
-from ._blocking import Client, Election, Leadership, Lock, Reader, Session, Transaction, Watch
+from ._blocking import (
+    Client,
+    Election,
+    Leadership,
+    Lock,
+    Reader,
+    Scan,
+    Session,
+    Transaction,
+    Watch,
+)
 from ._call_batch import AsyncCallBatch, CallBatch, Result
 from ._client import AsyncClient
 from ._errors import (
@@ -27,6 +37,7 @@ from ._errors import (
     VersionTooOld,
 )
 from ._lock import AsyncElection, AsyncLeadership, AsyncLock
+from ._scan import AsyncScan
 from ._session import AsyncSession
 from ._transaction import AsyncReader, AsyncTransaction, outside_transaction
 from ._types import Batch, Event, Leader, Row
@@ -39,6 +50,7 @@ __all__ = [
     "AsyncLeadership",
     "AsyncLock",
     "AsyncReader",
+    "AsyncScan",
     "AsyncSession",
     "AsyncTransaction",
     "AsyncWatch",
@@ -62,6 +74,7 @@ __all__ = [
     "Reader",
     "Result",
     "Row",
+    "Scan",
     "Session",
     "SessionEnded",
     "TooLarge",

@@ -19,11 +19,14 @@ from ._types import Json, Row, Span, encode
 class Attempt(Snapshot):
     """The state that a transaction's function shares with the nested ones. A view has one too."""
 
+    of_view = False
+    of_lock = False  # it may write the keys of a lock or election
+
     def __init__(self, keeper: Keeper, version: int = 0, cluster: str = "") -> None:
         super().__init__(keeper, version, cluster)
         self.pid = os.getpid()
         self.lock = threading.RLock()  # never held while waiting
-        self.ended = self.succeeded = False
+        self.ended = self.succeeded = self.has_read = False
         self.committed = 0  # the version of its writes
         self.nested = 0  # calls in progress
         self.read_error: BaseException | None = None  # the last
@@ -92,6 +95,7 @@ class Attempt(Snapshot):
 
     async def _read_and_hold(self, request: Json, max_bytes: int) -> Json:
         page = await super().read(request, max_bytes)
+        self.has_read = True
         if not self.ended:
             key = request["keys"][0] if "keys" in request else request["spans"][0]["start"]
             self.keeper.hold(self, a2b_base64(key))
@@ -141,6 +145,7 @@ class Attempt(Snapshot):
                     "retry_token": retry_token,
                     "cluster": self.cluster or (token_cluster if retry_token else ""),
                     "clock": self.clock,
+                    "of_lock": self.of_lock,
                 }
             )
             self.committed = version if writes else 0

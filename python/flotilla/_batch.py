@@ -80,9 +80,10 @@ class Part:
         writes: bool,
         cluster: str,
         clock: RetryClock | None,
+        of_lock: bool,
     ) -> None:
         self.path, self.request, self.writes, self.cluster = path, request, writes, cluster
-        self.timeout, self.queued, self.clock = timeout, queued, clock
+        self.timeout, self.queued, self.clock, self.of_lock = timeout, queued, clock, of_lock
         self.batches: dict[BatchAttempt, int] = {}  # that may still answer, with its index in each
         self.in_doubt: set[object] = set()
         # A large value is not encoded while it waits, since that would double its memory.
@@ -121,6 +122,7 @@ class Part:
             self.clock,
             writes=self.writes,
             cluster=self.cluster,
+            of_lock=self.of_lock,
             in_doubt=self.in_doubt,
         )
 
@@ -233,6 +235,11 @@ class BatchAttempt(Call):
         route, pool = self._route, self._route.pool
         until = min(self.began + self._overdue, self._deadline)
         while not route.closed.is_set:
+            try:
+                await self._choose_cluster()
+            except InvalidArgument:  # which each plain call raises
+                self.end(Step.UNFIT)
+                break
             target, cluster = pool.choose(self._tried), route.clusters.current
             self._pending = target, _clock.now()
             if _clock.now() < target.refused_batch + _REFUSED_SECONDS:
@@ -252,6 +259,9 @@ class BatchAttempt(Call):
         for part in [part for part in self.waiting.values() if part.waiter.done()]:
             del self.waiting[part.batches.pop(self)]
         self._sent = list(self.waiting)
+        self._lock_calls = ",".join(
+            str(i) for i, p in enumerate(self.waiting.values()) if p.of_lock
+        )
         for part in self.waiting.values():
             ms = int(min(max(part.deadline - now, _MIN_SECONDS), 3600) * 1000)
             limit = f',"max_read_bytes":{_MAX_READ_BYTES}' if part.path == "read" else ""
@@ -283,7 +293,9 @@ class BatchAttempt(Call):
                     self._note_stall(target, connection, error)
             connection.cluster = response.header("flotilla-cluster") or connection.cluster
             if status != 200:
-                decode(await read_body(response, status), status)
+                body = await read_body(response, status)
+                self._route.clusters.check_answer(response, self._expected[connection])
+                decode(body, status)
             await self._receive_results(target, connection, response)
         except (NetworkError, Error) as error:
             refused = isinstance(error, Error) and error.code not in TRANSIENT
@@ -311,6 +323,8 @@ class BatchAttempt(Call):
                 if self._failing:  # the release has made the target current again
                     self._route.pool.avoid(target, broken=False)
                 return
+            if self._cluster is None:
+                self._route.clusters.check_answer(response, self._expected[connection])
             self.progressed, self.uploading = _clock.now(), 0
             try:
                 self._deliver(decode(line)["results"], connection, response)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from . import _clock
-from ._clusters import Clusters
+from ._clusters import Clusters, UnrelatedCluster
 from ._connection import Connection, NetworkError, Refusal, Response
 from ._endpoints import Pool, Target, jitter
 from ._errors import (
@@ -31,6 +31,7 @@ from ._errors import (
     from_json,
 )
 from ._runtime import Flag, Lane, Runtime, idle, log
+from ._survey import Survey
 from ._tls import TLS
 from ._types import Json
 
@@ -77,6 +78,7 @@ class Route:
     headers: str
     closed: Flag
     clusters: Clusters = field(default_factory=Clusters)
+    survey: Survey | None = None  # the latest
     answered: float = -math.inf  # when a call last succeeded
     single_use: bool = False  # the cluster supports single-use request IDs
 
@@ -196,11 +198,13 @@ async def send_plain(
         left = route.deadline(timeout, queued, clock) - _clock.now()
         if left < min(timeout / 2, MIN_RETRY_SECONDS):
             raise Unavailable(f"no earlier call was answered within {timeout:.3g} s")
-        answer = await Call(route, path, request, left, **options).run()
+        call = Call(route, path, request, left, **options)
+        answer = await call.run()
         route.note_success(answer.response)
     answer.fields["cluster"] = answer.cluster
     if path == "end-session":
         answer.fields["overwritten_keys"] = answer.response.header("flotilla-overwritten-keys")
+        answer.fields["repeated"] = len(call._in_doubt) > 1
     return answer.fields
 
 
@@ -214,6 +218,7 @@ class Call:
         serial: Nodes end each attempt before the next one starts.
         stream: Makes the call a stream, and ends it.
         cluster: The cluster that has issued the request's versions.
+        of_lock: The call is a commit of a lock or election, which alone may write their keys.
         in_doubt: The call's attempts in batches that may be applied. This adds its own.
     """
 
@@ -230,6 +235,7 @@ class Call:
         stream: Flag | None = None,
         headers: str = "",
         cluster: str = "",
+        of_lock: bool = False,
         in_doubt: set[object] | None = None,
     ) -> None:
         self._body = (request if isinstance(request, str) else to_json(request)).encode()
@@ -237,6 +243,7 @@ class Call:
             raise TooLarge(f"the request has {len(self._body)} bytes in JSON, the limit is 32 MiB")
         if cluster:
             headers += f"Flotilla-Cluster: {cluster}\r\n"
+        self._lock_calls = "0" if of_lock else ""  # the indexes of such commits
         self._route, self._path, self._headers = route, path, headers
         self._writes, self._serial, self._stream = writes, serial, stream
         self._timeout, self._deadline = timeout, _clock.now() + timeout
@@ -257,6 +264,7 @@ class Call:
                 if self._route.closed.is_set or (self._stream and self._stream.is_set):
                     await idle(self._route.runtime)
                     raise InvalidArgument("the client is closed")
+                await self._choose_cluster()
                 if _clock.now() >= self._deadline:
                     break
                 if answer := await self._attempt() or await self._end_round():
@@ -279,6 +287,17 @@ class Call:
     def _note_cancelled(self) -> None:
         if self._pending:
             self._route.pool.note_cancelled(*self._pending)
+
+    async def _choose_cluster(self) -> None:
+        """Before each round of a new client, find out where its endpoints lead."""
+        route = self._route
+        if not route.clusters.bound and not self._tried and len(route.pool.targets()) > 1:
+            if (survey := route.survey) is None or not survey.running():
+                survey = route.survey = Survey(route)
+                await survey.start()
+            await survey.wait(min(self._overdue, (self._deadline - _clock.now()) / 2))
+        if route.clusters.failure:
+            raise InvalidArgument(route.clusters.failure)
 
     async def _attempt(self) -> Answer | None:
         began, pool = _clock.now(), self._route.pool
@@ -328,9 +347,11 @@ class Call:
         if self._serial:
             seconds = min(seconds, self._overdue)
         query = "" if self._stream else f"?timeout={min(max(seconds, 0.01), 3600) * 1000:.0f}ms"
+        follows = f"Flotilla-Follows: {own}\r\n" if (own := self._expected[connection]) else ""
         head = (
             f"POST /v1/{self._path}{query} HTTP/1.1\r\nHost: {target.endpoint.authority}\r\n"
-            f"Content-Length: {len(self._body)}\r\n{self._route.headers}{self._headers}\r\n"
+            f"Content-Length: {len(self._body)}\r\n{self._route.headers}{self._headers}"
+            f"Flotilla-Lock-Calls: {self._lock_calls or 'none'}\r\n{follows}\r\n"
         )
         # A large transfer is expensive to repeat, so it may pause for longer.
         extra = min(len(self._body) / _NODE_BYTES_PER_SECOND, self._timeout / 5)
@@ -372,6 +393,7 @@ class Call:
             connection.cluster = response.header("flotilla-cluster") or connection.cluster
             streams = self._stream is not None and status == 200
             body = await (response.readline() if streams else read_body(response, status))
+            route.clusters.check_answer(response, self._expected[connection])
             throttled = status == 429
             fields = decode(body, status)
         except NetworkError as error:
@@ -411,9 +433,7 @@ class Call:
 
     def _note_cluster(self, connection: Connection, response: Response) -> str:
         connection.cluster = cluster = response.header("flotilla-cluster")
-        # An expected answer is no news. If it is late, it must not take the client back.
-        if cluster != self._expected[connection]:
-            self._route.clusters.note_answer(cluster)
+        self._route.clusters.note_answer(response, self._expected[connection])
         return cluster
 
     def _renewed(self, connection: Connection) -> bool:
@@ -451,7 +471,8 @@ class Call:
         elif reached:
             self._reached = True
         # An attempt that the deadline cuts short says little, and so does a closed port.
-        telling = reached or self._last is None or not isinstance(self._last[1], Refusal)
+        last = self._last and self._last[1]
+        telling = reached or not isinstance(last, Refusal | UnrelatedCluster)
         if self._last is None or (telling and _clock.now() < self._deadline):
             self._last = (target, cause)
 

@@ -33,8 +33,8 @@ from ._types import (
     encode,
     lifetime,
     single_write,
-    snapshot_of,
     to_bytes,
+    version_of,
 )
 
 T = TypeVar("T")
@@ -106,12 +106,12 @@ async def _prepare_writes(transport: Transport, results: list[Result[object]]) -
 
 class _Calls(ABC):
     def __init__(self, keeper: Keeper, drain: Drain) -> None:
-        self._keeper, self._drain, self._warn = keeper, drain, keeper.transport.warn
+        self._keeper, self._drain = keeper, drain
         self._results: list[Result[object]] = []
         self._used = False
         self._open_in = 0  # a process
 
-    def get(self, key: Data, *, snapshot: int = 0) -> Result[bytes | None]:
+    def get(self, key: Data, *, snapshot: int = OMITTED) -> Result[bytes | None]:
         """Add a call of Client.get."""
         read = self._read(key, snapshot)
 
@@ -121,7 +121,7 @@ class _Calls(ABC):
 
         return self._add(get, writes=False)
 
-    def get_row(self, key: Data, *, snapshot: int = 0) -> Result[Row | None]:
+    def get_row(self, key: Data, *, snapshot: int = OMITTED) -> Result[Row | None]:
         """Add a call of Client.get_row."""
         return self._add(self._read(key, snapshot), writes=False)
 
@@ -130,38 +130,36 @@ class _Calls(ABC):
         key: Data,
         value: Data,
         *,
-        ttl: Duration | None = OMITTED,
+        ttl: Duration = OMITTED,
         keep_ttl: bool = False,
-        session: AnySession | None = OMITTED,
-        if_exists: bool | None = OMITTED,
-        if_version: int | None = OMITTED,
-        if_value: Data | None = OMITTED,
+        session: AnySession = OMITTED,
+        if_exists: bool = OMITTED,
+        if_version: int = OMITTED,
+        if_value: Data = OMITTED,
     ) -> Result[int]:
         """Add a call of Client.put."""
-        write = {"put": encode(value), **lifetime(self._warn, ttl, keep_ttl, session)}
-        return self._commit(single_write(self._warn, key, write, if_exists, if_version, if_value))
+        write = {"put": encode(value), **lifetime(ttl, keep_ttl, session)}
+        return self._commit(single_write(key, write, if_exists, if_version, if_value))
 
     def delete(
         self,
         key: Data,
         *,
-        session: AnySession | None = OMITTED,
-        if_exists: bool | None = OMITTED,
-        if_version: int | None = OMITTED,
-        if_value: Data | None = OMITTED,
+        session: AnySession = OMITTED,
+        if_exists: bool = OMITTED,
+        if_version: int = OMITTED,
+        if_value: Data = OMITTED,
     ) -> Result[int]:
         """Add a call of Client.delete."""
-        write = {"delete": True, **lifetime(self._warn, session=session)}
-        return self._commit(single_write(self._warn, key, write, if_exists, if_version, if_value))
+        write = {"delete": True, **lifetime(session=session)}
+        return self._commit(single_write(key, write, if_exists, if_version, if_value))
 
-    def add(self, key: Data, delta: int, *, ttl: Duration | None = OMITTED) -> Result[int]:
+    def add(self, key: Data, delta: int, *, ttl: Duration = OMITTED) -> Result[int]:
         """Add a call of Client.add."""
-        return self._commit(
-            single_write(self._warn, key, {"add": str(delta), **lifetime(self._warn, ttl)})
-        )
+        return self._commit(single_write(key, {"add": str(delta), **lifetime(ttl)}))
 
     def _read(self, key: Data, snapshot: int) -> _Operation[Row | None]:
-        keeper, wanted, version = self._keeper, to_bytes(key), snapshot_of(self._warn, snapshot)
+        keeper, wanted, version = self._keeper, to_bytes(key), version_of("snapshot", snapshot)
 
         async def read(batcher: Batcher | None) -> Row | None:
             return (await Snapshot(keeper, version, batcher=batcher).rows([wanted])).get(wanted)

@@ -5,7 +5,7 @@ import inspect
 import math
 import os
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
 from ._batch import Batcher
@@ -20,7 +20,7 @@ from ._errors import Error, InvalidArgument, OutcomeUnknown
 from ._lock import Acquiring, AsyncElection, AsyncLock
 from ._opening import Opening
 from ._runtime import Flag, Runtime
-from ._scan import Scan, check_limit
+from ._scan import AsyncScan, check_limit
 from ._session import AsyncSession
 from ._snapshot import Keeper, Snapshot
 from ._tls import TLS, Path
@@ -31,9 +31,9 @@ from ._transaction import (
     enclosing,
     in_function,
     innermost,
+    refuse_other_clients,
     transact,
     view,
-    warn_of_other_clients,
 )
 from ._transport import Transport
 from ._types import (
@@ -48,8 +48,8 @@ from ._types import (
     key_list,
     lifetime,
     single_write,
-    snapshot_of,
     to_bytes,
+    version_of,
 )
 from ._wait_queue import Waiting, WaitQueue
 from ._watch import AsyncWatch
@@ -89,8 +89,6 @@ class AsyncClient:
         key_file: Path | None = None,
         ssl_context: ssl.SSLContext | None = None,
         timeout: float = 30.0,
-        tasks_join: bool = True,
-        strict_none: bool = False,
     ) -> None:
         if endpoints is None:
             endpoints = os.environ.get("FLOTILLA_API_ENDPOINTS") or _DEFAULT_ENDPOINT
@@ -111,10 +109,9 @@ class AsyncClient:
         parsed = [Endpoint(address, secure) for address in addresses]
         tls = TLS(ssl_context, ca_file, cert_file, key_file) if any(e.tls for e in parsed) else None
         route = Route(*self._io(), Pool(parsed), tls, headers, Flag())
-        self._transport = Transport(route, timeout, self._batcher(route), strict_none)
+        self._transport = Transport(route, timeout, self._batcher(route))
         self._keeper = Keeper(self._transport)
         self._drain = Drain(self._transport, functools.partial(in_function, self._keeper))
-        self._tasks_join = tasks_join
         self._waiting: Waiting = {}
 
     def _io(self) -> tuple[Runtime, Callable[[Connection], Response]]:
@@ -152,7 +149,7 @@ class AsyncClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def get(self, key: Data, *, snapshot: int = 0) -> bytes | None:
+    async def get(self, key: Data, *, snapshot: int = OMITTED) -> bytes | None:
         """Return a key's value, or None if it does not exist.
 
         Reads return current data, or with snapshot, the data as of that version.
@@ -160,13 +157,15 @@ class AsyncClient:
         row = await self.get_row(key, snapshot=snapshot)
         return None if row is None else row.value
 
-    async def get_row(self, key: Data, *, snapshot: int = 0) -> Row | None:
+    async def get_row(self, key: Data, *, snapshot: int = OMITTED) -> Row | None:
         """Return a key's value, version and expiry, or None if it does not exist."""
         key = to_bytes(key)
         async with self._drain.call():
             return (await self._snapshot(snapshot).rows([key])).get(key)
 
-    async def get_many(self, keys: Iterable[Data], *, snapshot: int = 0) -> list[bytes | None]:
+    async def get_many(
+        self, keys: Iterable[Data], *, snapshot: int = OMITTED
+    ) -> list[bytes | None]:
         """Return the values of several keys, from one snapshot."""
         wanted = key_list(keys)
         async with self._drain.call():
@@ -182,84 +181,72 @@ class AsyncClient:
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
-        snapshot: int = 0,
-    ) -> AsyncIterator[Row]:
+        snapshot: int = OMITTED,
+    ) -> AsyncScan:
         """Iterate in order over the keys in [start, end) that have a prefix, from one snapshot.
 
-        The bounds are full keys, which include the prefix.
+        The bounds are full keys, which include the prefix. An empty one leaves its side open.
 
         Pages are fetched as the loop needs them. The loop may be slow: the cluster keeps the
         snapshot while the iterator exists, for up to a day or until a disk is nearly full.
         """
-        span = Span.of(prefix, start, end, self._transport.warn, "scan")
-        return Scan(self._snapshot(snapshot), span, check_limit(limit), reverse, keys_only)
+        span = Span.of(prefix, start, end)
+        return AsyncScan(self._snapshot(snapshot), span, check_limit(limit), reverse, keys_only)
 
     async def put(
         self,
         key: Data,
         value: Data,
         *,
-        ttl: Duration | None = OMITTED,
+        ttl: Duration = OMITTED,
         keep_ttl: bool = False,
-        session: AnySession | None = OMITTED,
-        if_exists: bool | None = OMITTED,
-        if_version: int | None = OMITTED,
-        if_value: Data | None = OMITTED,
+        session: AnySession = OMITTED,
+        if_exists: bool = OMITTED,
+        if_version: int = OMITTED,
+        if_value: Data = OMITTED,
     ) -> int:
         """Store a value, and return its version.
 
         The value expires after ttl, or with keep_ttl when the previous one would have, or when a
         session ends. If a condition does not hold, the call raises ConditionFailed.
         """
-        write = {"put": encode(value), **lifetime(self._transport.warn, ttl, keep_ttl, session)}
-        return await self._write(
-            single_write(self._transport.warn, key, write, if_exists, if_version, if_value)
-        )
+        write = {"put": encode(value), **lifetime(ttl, keep_ttl, session)}
+        return await self._write(single_write(key, write, if_exists, if_version, if_value))
 
     async def delete(
         self,
         key: Data,
         *,
-        session: AnySession | None = OMITTED,
-        if_exists: bool | None = OMITTED,
-        if_version: int | None = OMITTED,
-        if_value: Data | None = OMITTED,
+        session: AnySession = OMITTED,
+        if_exists: bool = OMITTED,
+        if_version: int = OMITTED,
+        if_value: Data = OMITTED,
     ) -> int:
         """Delete a key, which need not exist, and return the version of the deletion.
 
         Pass the session of an attached key, or it still counts towards the session's 2,047 keys.
         """
-        write = {"delete": True, **lifetime(self._transport.warn, session=session)}
-        return await self._write(
-            single_write(self._transport.warn, key, write, if_exists, if_version, if_value)
-        )
+        write = {"delete": True, **lifetime(session=session)}
+        return await self._write(single_write(key, write, if_exists, if_version, if_value))
 
-    async def add(self, key: Data, delta: int, *, ttl: Duration | None = OMITTED) -> int:
+    async def add(self, key: Data, delta: int, *, ttl: Duration = OMITTED) -> int:
         """Add to a decimal integer, and return the version, not the sum: for that, use increment.
 
         A missing key counts as 0. ttl applies only if the key has no expiry yet.
         """
-        return await self._write(
-            single_write(
-                self._transport.warn,
-                key,
-                {"add": str(delta), **lifetime(self._transport.warn, ttl)},
-            )
-        )
+        return await self._write(single_write(key, {"add": str(delta), **lifetime(ttl)}))
 
-    async def increment(self, key: Data, delta: int = 1, *, ttl: Duration | None = OMITTED) -> int:
+    async def increment(self, key: Data, delta: int = 1, *, ttl: Duration = OMITTED) -> int:
         """Add like add, and return the sum just after this addition.
 
         That takes a second request, and the permission to read the key. If only that request
         fails, the call raises OutcomeUnknown, since the addition must not be repeated.
         """
         key = to_bytes(key)
-        request = single_write(
-            self._transport.warn, key, {"add": str(delta), **lifetime(self._transport.warn, ttl)}
-        )
+        request = single_write(key, {"add": str(delta), **lifetime(ttl)})
         failure = "the addition was applied, but its sum cannot be read"
         async with self._drain.call():
-            version = await self._transport.write(request)
+            version = await self._transport.write(request, observed=True)
             try:
                 rows = await Snapshot(self._keeper, version).rows([key])
             except Error as error:
@@ -274,20 +261,23 @@ class AsyncClient:
 
     async def delete_range(
         self,
-        prefix: Data = b"",
+        prefix: Data = OMITTED,
         *,
         start: Data = OMITTED,
         end: Data = OMITTED,
+        from_start: bool = False,
+        to_end: bool = False,
         all_keys: bool = False,
     ) -> int:
-        """Delete the keys that scan would return, so the bounds are full keys. It is not atomic.
+        """Delete the keys with a prefix, or those in [start, end), or all. It is not atomic.
 
-        Without a prefix, start or end, all_keys must be true. The result is the number of keys
-        that the last attempt deleted. The call outlasts the timeout while it makes progress.
+        The bounds are full keys, within the prefix if there is one. With one bound, name the open
+        side: from_start or to_end. The result is the number of keys that the last attempt deleted.
+        The call outlasts the timeout while it makes progress.
         """
-        span = Span.to_delete(prefix, start, end, all_keys, self._transport.warn)
+        span = Span.to_delete(prefix, start, end, from_start, to_end, all_keys)
         async with self._drain.call():
-            return await delete_range(self._transport, span, all_keys)
+            return await delete_range(self._transport, span)
 
     @overload
     async def transact(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T: ...
@@ -296,7 +286,7 @@ class AsyncClient:
     async def transact(self, function: Callable[[AsyncTransaction], Any]) -> Any:
         """Run a function as a strictly serializable transaction; see Client.transact.
 
-        It must wait for the tasks that join it; see tasks_join in Client.
+        Another task joins it only if it is given tx, and the function must wait for that task.
         """
         return await self._transact(_awaited(function))
 
@@ -331,7 +321,7 @@ class AsyncClient:
         return decorated.describe(call)
 
     async def view(
-        self, function: Callable[[AsyncReader], Awaitable[T]], *, snapshot: int = 0
+        self, function: Callable[[AsyncReader], Awaitable[T]], *, snapshot: int = OMITTED
     ) -> T:
         """Run a function once, with reads from one snapshot; see Client.view."""
         result: T = await self._view(_awaited(function), snapshot)
@@ -343,12 +333,12 @@ class AsyncClient:
         *,
         start: Data = b"",
         end: Data = b"",
-        after: int = 0,
-        cluster: str = "",
+        after: str = OMITTED,
+        after_version: int = OMITTED,
     ) -> Opening[AsyncWatch]:
         """Follow every change to the keys that scan would return; see Client.watch."""
-        span = Span.of(prefix, start, end, self._transport.warn, "watch")
-        return Opening(AsyncWatch._start(self._transport, span, after, cluster))
+        span = Span.of(prefix, start, end)
+        return Opening(AsyncWatch._start(self._transport, span, after, after_version))
 
     def session(self, ttl: Duration = 10.0, *, name: str = "") -> Opening[AsyncSession]:
         """Start a session that a task keeps alive. It outlives its last keep-alive by ttl."""
@@ -360,18 +350,18 @@ class AsyncClient:
         *,
         timeout: Duration | None = None,
         ttl: Duration = 10.0,
-        session: AsyncSession | None = None,
+        session: AsyncSession = OMITTED,
     ) -> Opening[AsyncLock]:
         """Wait for a lock, and return it; see Client.lock. A cancelled wait leaves the queue."""
         queue = WaitQueue(self._keeper, self._waiting, to_bytes(name), is_lock=True)
         return Acquiring(AsyncLock(queue, b"", timeout, ttl, session))
 
     def election(self, name: Data) -> AsyncElection:
-        """Return the election with a name, which no lock may have."""
+        """Return the election with a name."""
         return AsyncElection(WaitQueue(self._keeper, self._waiting, to_bytes(name), is_lock=False))
 
     def _snapshot(self, version: int) -> Snapshot:
-        return Snapshot(self._keeper, snapshot_of(self._transport.warn, version))
+        return Snapshot(self._keeper, version_of("snapshot", version))
 
     async def _write(self, request: Json) -> int:
         async with self._drain.call():
@@ -391,15 +381,15 @@ class AsyncClient:
 
     async def _transact(self, function: Function[T], given: AsyncTransaction | None = None) -> T:
         keeper, name = self._keeper, function.__qualname__
-        if outer := innermost(given) if given else enclosing(keeper, self._tasks_join, name):
+        if outer := innermost(given) if given else enclosing(keeper, name):
             return await outer._join(function, keeper, writable=True)
-        warn_of_other_clients(keeper, self._tasks_join, name)
+        refuse_other_clients(name)
         async with self._drain.call():
             return await transact(keeper, function)
 
     async def _view(self, function: Function[T], snapshot: int) -> T:
-        name, snapshot = function.__qualname__, snapshot_of(self._transport.warn, snapshot)
-        if not snapshot and (outer := enclosing(self._keeper, self._tasks_join, name)):
+        name, snapshot = function.__qualname__, version_of("snapshot", snapshot)
+        if not snapshot and (outer := enclosing(self._keeper, name)):
             return await outer._join(function, self._keeper, writable=False)
         async with self._drain.call():
             return await view(self._keeper, function, snapshot)

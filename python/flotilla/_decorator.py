@@ -72,7 +72,7 @@ class Decorated:
 
 
 def named(wrapper: Callable[P, R], function: object) -> Callable[P, R]:
-    """Give a wrapper the name by which warnings refer to a function."""
+    """Give a wrapper the name by which errors refer to a function."""
     wrapper.__qualname__ = getattr(function, "__qualname__", "a function")
     return wrapper
 

@@ -1,21 +1,32 @@
 """Range deletions, which go on while they make progress."""
 
-from ._errors import Error, OutcomeUnknown
+from ._errors import Error, InvalidArgument, OutcomeUnknown
 from ._scan import FIRST_PAGE_BYTES
 from ._transport import Transport
-from ._types import Json, Span
+from ._types import Json, Span, encode
 
 
 def _first_left(page: Json, snapshot: str) -> str | None:
     return next((row["key"] for row in page["rows"] if int(row["version"]) <= int(snapshot)), None)
 
 
-async def delete_range(transport: Transport, span: Span, all_keys: bool) -> int:
+def _selection(span: Span) -> Json:
+    """Return a span as the API takes it. Older nodes refuse the names of open sides."""
+    if span.end:
+        return {"span": Span(span.start or b"\0", span.end).to_json()}  # no key is empty
+    if not span.start:
+        return {"all": True}
+    if not span.start.strip(b"\xff"):
+        return {"span": {"prefix": encode(span.start)}}
+    return {"span": {"start": encode(span.start)}, "to_end": True}
+
+
+async def delete_range(transport: Transport, span: Span) -> int:
     read = {"spans": [span.to_json()], "keys_only": True}
     page = await transport.read(read, FIRST_PAGE_BYTES)
     # With a snapshot, a repeated request spares the keys that are written in the meantime.
     snapshot, cluster = page["snapshot"], page["cluster"]
-    request = {"span": span.to_json(), "all": all_keys, "snapshot": snapshot}
+    request = {**_selection(span), "snapshot": snapshot}
     started = False
     try:
         while True:
@@ -37,4 +48,6 @@ async def delete_range(transport: Transport, span: Span, all_keys: bool) -> int:
     except Error as error:
         if started and not error.maybe_applied:
             raise OutcomeUnknown(f"some keys may have been deleted, then: {error}") from error
+        if "to_end" in request and isinstance(error, InvalidArgument):  # the read took the span
+            raise InvalidArgument(f"{error}; until all nodes are upgraded, give an end") from error
         raise

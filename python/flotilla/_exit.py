@@ -4,7 +4,7 @@ import sys
 
 from . import _clock
 from ._errors import Error
-from ._runtime import Flag, Work, idle
+from ._runtime import Flag, Work, idle, log
 from ._signals import from_handler
 from ._transport import ExitTimeout, Transport, exit_deadline
 
@@ -24,8 +24,8 @@ def interrupted() -> bool:
 async def finish(transport: Transport, work: Work, what: str, tidy: Work | None = None) -> None:
     """Run work in the background, where it survives a cancellation, and wait for it briefly.
 
-    A failure is only a warning. It must neither replace the caller's exception, nor fail a block
-    that has done its job. tidy follows the work, and may fail or be late without a warning.
+    A failure is only logged. It must neither replace the caller's exception, nor fail a block
+    that has done its job. tidy follows the work, and may fail or be late without a message.
     """
     if transport.closed.is_set:
         return await idle(transport.runtime)
@@ -41,7 +41,7 @@ async def finish(transport: Transport, work: Work, what: str, tidy: Work | None 
                 await tidy()
         except (Error, ExitTimeout) as error:
             if not confirmed.is_set and not transport.closed.is_set:
-                transport.warn(f"{what} has failed, and takes effect after the TTL: {error}")
+                log.warning("%s has failed, and takes effect after the TTL: %s", what, error)
         finally:
             done.set()
 
@@ -55,4 +55,4 @@ async def finish(transport: Transport, work: Work, what: str, tidy: Work | None 
             exit_deadline.reset(previous)
     ended = await transport.runtime.wait(seconds, done, transport.closed)
     if not ended and not confirmed.is_set:
-        transport.warn(f"{what} is not confirmed yet, and continues in the background")
+        log.warning("%s is not confirmed yet, and continues in the background", what)

@@ -11,13 +11,13 @@ from typing import TypeVar
 from . import _clock
 from ._attempt import Attempt
 from ._errors import Conflict, Error, InvalidArgument, LockBusy, SessionEnded, Unavailable
-from ._exit import finish
+from ._exit import finish, interrupted
 from ._opening import Opening
 from ._runtime import Flag, idle
 from ._session import AsyncSession
 from ._snapshot import Snapshot
-from ._transaction import AsyncTransaction, transact
-from ._types import Data, Duration, Leader, Span, to_bytes, to_timeout
+from ._transaction import AsyncTransaction
+from ._types import OMITTED, Data, Duration, Leader, Span, given, to_bytes, to_timeout
 from ._wait_queue import END_OF_TERMS, Waiter, WaitQueue
 
 H = TypeVar("H", bound="Holder")
@@ -37,6 +37,7 @@ class _Entry:
         self._waiter = Waiter(queue)
         self._joined = self._left = False
         self._clean = False  # it has left no key for WaitQueue.clean_up
+        self._shared_keys = 0  # its session's keys that the next waiter may overwrite
         self._released = Flag()
 
     @property
@@ -50,6 +51,7 @@ class _Entry:
     async def acquire(self, value: bytes, deadline: float) -> None:
         try:
             await self._join(value, deadline)
+            self._shared_keys = int(self._waiter.attached)
             if self._waiter.attached and not await self._waiter.confirm_attachment():
                 raise self._lost()
             with self._queue.waiting(self.ticket):
@@ -85,8 +87,8 @@ class _Entry:
     def _lost(self) -> SessionEnded:
         return SessionEnded(
             f"{self._queue.name!r} is not held: it was given up, its session has ended or belongs "
-            "to the parent process, or its keys were deleted or overwritten. Acquire it again, "
-            f"and let nothing else write or delete the keys that begin with {self._queue.key!r}"
+            "to the parent process, or its keys were deleted or overwritten. Another holder may "
+            "have run: acquire it again, and guard writes with check"
         )
 
     def _busy(self) -> LockBusy:
@@ -121,7 +123,7 @@ class _Entry:
 
         while not self._joined:
             try:
-                attempt = await transact(queue.keeper, take_ticket, admit_by=deadline)
+                attempt = await queue.transact(take_ticket, admit_by=deadline)
                 waiter.written, self._joined = (attempt.cluster, attempt.committed), True
                 if not self._owns_session:
                     self._session._waiters.add(waiter)
@@ -157,15 +159,17 @@ class _Entry:
         if not self._session.alive:
             raise self._lost()
 
-    async def release(self) -> None:
-        if self._session._pid != os.getpid() or self._left:
-            return
-        if self._session._was_lost():
-            self._queue.transport.warn(
-                f"session {self._session.id:016x} has ended before the release of its lock or "
-                "leadership, so another holder may have run: guard writes with check"
-            )
+    @property
+    def inherited(self) -> bool:
+        return self._session._pid != os.getpid()
+
+    async def release(self) -> bool:
+        """Leave the queue. Return false if it was lost before its first release."""
+        if self.inherited or self._left:
+            return True
+        first, existed = not self._released.is_set, self._session._has_keys()
         await self._exit()
+        return not first or (existed and not self._waiter.lost.is_set)
 
     async def _exit(self) -> None:
         self._session._holders.discard(self._waiter)
@@ -178,7 +182,7 @@ class _Entry:
     async def _clean_up(self) -> None:
         key = self._waiter.key
         if key and (self._queue.is_lock or self._owns_session) and not self._clean:
-            await self._queue.clean_up(key)
+            await self._queue.clean_up(key, self._waiter.lost)
 
     async def _leave(self) -> None:
         queue, waiter, key = self._queue, self._waiter, self._waiter.key
@@ -190,16 +194,22 @@ class _Entry:
                 tx.put(queue.key, queue.parse(await tx.get(queue.key)).encode())
             tx.delete(key, session=self._session)
 
+        removed = False
         if self._owns_session:
             await self._session._delete()
+            overwritten = self._session._overwritten
+            # After a planned switch, all keys have new versions.
+            switched = queue.transport.clusters.differs(waiter.written[0])
+            if self._session._missing or ((overwritten or 0) > self._shared_keys and not switched):
+                waiter.lost.set()
             only_attached = waiter.attached or not waiter.temporary
-            self._clean = self._joined and only_attached and self._session._deleted_all
+            self._clean = self._joined and only_attached and overwritten == 0
         elif self._joined:
-            self._clean = await waiter.remove_with_tickets(self._session.id)
-        while key and not self._owns_session and not self._clean:
+            removed, self._clean = await waiter.remove(self._session.id)
+        while key and not self._owns_session and not removed:
             try:
                 with contextlib.suppress(SessionEnded):
-                    await transact(queue.keeper, remove)
+                    await queue.transact(remove)
                 break
             except Error:
                 if await self._session.wait(_RETRY_SECONDS):
@@ -214,6 +224,7 @@ class _Block:
 
     caller: object
     ended: Flag = field(default_factory=Flag)
+    deprived: bool = False  # another thread or task has released its lock
 
 
 class Holder:
@@ -227,10 +238,11 @@ class Holder:
         value: bytes,
         timeout: Duration | None,
         ttl: Duration,
-        session: AsyncSession | None,
+        session: AsyncSession,
     ) -> None:
         self._queue, self._runtime = queue, queue.transport.runtime
-        self._value, self._timeout, self._ttl, self._session = value, timeout, ttl, session
+        self._value, self._timeout, self._ttl = value, timeout, ttl
+        self._session = session if given("session", session) else None
         # Both are by process. Their pop and setdefault are atomic, so threads need no mutex.
         self._unused: dict[int, _Entry] = {}  # what the first block takes over
         self._blocks: dict[int, _Block] = {}
@@ -241,11 +253,7 @@ class Holder:
         return self._entry.alive
 
     async def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait until it was given up or may have been lost, and return whether that is so.
-
-        Its name is a key prefix, so deleting or overwriting those keys loses it too. That is
-        noticed within one keep-alive interval, and does not end a session that was passed in.
-        """
+        """Wait until it was given up or may have been lost, and return whether that is so."""
         return await self._entry.wait(to_timeout(timeout))
 
     async def check(self, tx: AsyncTransaction) -> None:
@@ -261,11 +269,10 @@ class Holder:
                     "a lock or leadership is not reentrant, and this thread or task has entered "
                     "it: leave it first, or in a thread pool, call lock or campaign in each job"
                 )
-            self._queue.transport.warn(
+            raise InvalidArgument(
                 "this process was forked inside a with block of a lock or leadership, which "
                 "stays with the parent: call lock or campaign again to acquire it"
             )
-            return self
         entry = self._unused.pop(pid, None)
         try:
             if entry is None or not entry.alive:
@@ -291,22 +298,23 @@ class Holder:
                 await entry.release()
             raise
 
-    async def __aexit__(self, *_: object) -> None:
-        entry = self._entry
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
+        entry, block = self._entry, self._blocks.get(os.getpid())
         try:
             self._end_block()
         finally:
-            await entry.release()
+            held = await entry.release()
+        # An exception of the block already says that its work is not done.
+        if kind is None and (not held or entry.inherited or (block and block.deprived)):
+            raise entry._lost()
 
     async def _give_up(self) -> None:
+        entry, block = self._entry, self._blocks.get(os.getpid())
         # This cannot be refused, because another thread may make a leader resign on purpose.
-        block = self._blocks.get(os.getpid())
         if block is not None and block.caller != self._runtime.caller():
-            self._queue.transport.warn(
-                "a lock or leadership was given up while another task or thread is in its with "
-                "block, which continues without it: let each block release it"
-            )
-        await self._entry.release()
+            block.deprived = block.deprived or not entry._released.is_set
+        if not await entry.release() and not interrupted():
+            raise entry._lost()
 
     def _end_block(self) -> None:
         # In a forked child, this also ends the block that it has inherited.
@@ -353,7 +361,10 @@ class AsyncLock(Holder):
         return self._entry.ticket
 
     async def release(self) -> None:
-        """Release the lock. If the cluster is unavailable, that continues in the background."""
+        """Release the lock, and raise SessionEnded if it was lost before.
+
+        If the cluster is unavailable, the release continues in the background.
+        """
         await self._give_up()
 
 
@@ -366,7 +377,7 @@ class AsyncLeadership(Holder):
         return self._entry.ticket
 
     async def resign(self) -> None:
-        """End the term. If the cluster is unavailable, that continues in the background."""
+        """End the term, like Lock.release."""
         await self._give_up()
 
 
@@ -382,7 +393,7 @@ class AsyncElection:
         *,
         timeout: Duration | None = None,
         ttl: Duration = 10.0,
-        session: AsyncSession | None = None,
+        session: AsyncSession = OMITTED,
     ) -> Opening[AsyncLeadership]:
         """Wait to become the leader, and publish a value. The options are those of Client.lock."""
         return Acquiring(AsyncLeadership(self._queue, to_bytes(value), timeout, ttl, session))

@@ -2,10 +2,13 @@
 
 import math
 from collections import deque
+from typing import TypeVar
 
 from ._errors import InvalidArgument
 from ._snapshot import MAX_ROWS, Snapshot
-from ._types import Json, Row, Span, row_of
+from ._types import Json, Row, Span, position_of, row_of
+
+S = TypeVar("S", bound="Scan")
 
 # A loop may stop at any row, so pages start small and grow. What is fetched is then a bounded
 # multiple of what is consumed.
@@ -43,7 +46,7 @@ class Scan:
         self._page: deque[Json] = deque()
         self._fetching = False
 
-    def __aiter__(self) -> "Scan":
+    def __aiter__(self: S) -> S:
         return self
 
     async def __anext__(self) -> Row:
@@ -72,3 +75,20 @@ class Scan:
             self._snapshot.scan_ended()
         elif self._page:
             self._snapshot.keeper.hold(self._snapshot, row_of(self._page[-1]).key)
+
+
+class AsyncScan(Scan):
+    """An iterator over rows; see Client.scan."""
+
+    @property
+    def position(self) -> str:
+        """The position after which a watch of the same keys gets every later change.
+
+        It is known once the loop has reached the end of the span.
+        """
+        # A range that was not read can still commit a write below the snapshot.
+        if self._request.get("cursor") != "" or self._page:
+            raise InvalidArgument(
+                "the scan has no position before the end of its span: read all of it, without limit"
+            )
+        return position_of(self._snapshot.cluster, self._snapshot.version)

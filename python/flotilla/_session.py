@@ -45,10 +45,11 @@ class AsyncSession:
         self._pid = os.getpid()
         self._until = 0.0
         self._ended = Flag()
-        self._lost = False  # it has ended without being closed
         self._abandoned = False  # its keep-alives have stopped with its client or event loop
         self._exited = False
-        self._deleted_all = False  # a node has reported that its end has deleted all its keys
+        # What a node has reported when this process ended it.
+        self._missing = False  # it had ended before
+        self._overwritten: int | None = None  # its keys that were overwritten or deleted
         self._holders: set[Waiter] = set()  # its locks and leaderships
         self._waiters: set[Waiter] = set()  # those that were given it, until they have left
         self._verifying = False
@@ -121,8 +122,10 @@ class AsyncSession:
         if self._stop():
             request = {"session": str(self.id)}
             response = await self._transport.call("end-session", request, writes=True)
-            self._deleted_all = response["overwritten_keys"] == "0"
-            if not self._deleted_all:
+            self._missing = not response["found"] and not response["repeated"]
+            count = response["overwritten_keys"]
+            self._overwritten = int(count) if count.isdigit() else None
+            if self._overwritten != 0:
                 await delete_keys(list(self._waiters.copy()))
 
     def _stop(self) -> bool:
@@ -130,9 +133,9 @@ class AsyncSession:
         self._end("it was closed", logging.DEBUG)
         return self._pid == os.getpid() and not self._transport.closed.is_set
 
-    def _was_lost(self) -> bool:
-        """Return whether the cluster may have ended the session, although it was not closed."""
-        return not self.alive and (self._lost or (self._abandoned and _now() >= self._until))
+    def _has_keys(self) -> bool:
+        """Return whether it still exists, even if its keep-alives have stopped with its client."""
+        return self.alive or (self._abandoned and _now() < self._until)
 
     def _abandon(self) -> None:
         self._abandoned = self._abandoned or not self._ended.is_set
@@ -141,7 +144,6 @@ class AsyncSession:
     def _end(self, reason: str, level: int = logging.WARNING) -> None:
         if self._pid == os.getpid() and not self._ended.is_set:
             log.log(level, "session %016x has ended: %s", self.id, reason)
-            self._lost = level >= logging.WARNING
             self._ended.set()
             self._holders.clear()
             self._transport.on_close.discard(self._abandon)

@@ -28,9 +28,9 @@ from ._types import (
     encode,
     key_list,
     lifetime,
+    position_of,
     to_bytes,
 )
-from ._warnings import Warner
 
 T = TypeVar("T")
 
@@ -50,13 +50,17 @@ class AsyncReader:
         self._checked = checked  # the reads enter the read set
 
     @property
-    def _warn(self) -> Warner:
-        return self._attempt.keeper.transport.warn
-
-    @property
     def snapshot(self) -> int:
         """The version that is read, or 0 before the first read has chosen it."""
         return self._attempt.version
+
+    @property
+    def position(self) -> str:
+        """The position after which a watch of what a view has read gets every later change."""
+        attempt = self._attempt
+        if not attempt.of_view or not attempt.has_read:
+            raise InvalidArgument("only a view has a position, and only after a read")
+        return position_of(attempt.cluster, attempt.version)
 
     async def get(self, key: Data) -> bytes | None:
         """Return a key's value, or None if it does not exist."""
@@ -83,7 +87,7 @@ class AsyncReader:
         keys_only: bool = False,
     ) -> AsyncIterator[Row]:
         """Iterate like Client.scan. Only the part that the loop consumes can cause a conflict."""
-        span = Span.of(prefix, start, end, self._warn, "scan")
+        span = Span.of(prefix, start, end)
         return MergedScan(
             self._attempt, span, check_limit(limit), reverse, keys_only, self._checked
         )
@@ -119,37 +123,37 @@ class AsyncTransaction(AsyncReader):
         key: Data,
         value: Data,
         *,
-        ttl: Duration | None = OMITTED,
+        ttl: Duration = OMITTED,
         keep_ttl: bool = False,
-        session: AnySession | None = OMITTED,
+        session: AnySession = OMITTED,
     ) -> None:
         """Store a value at the commit. The options are those of Client.put."""
-        self._write(key, {"put": encode(value), **lifetime(self._warn, ttl, keep_ttl, session)})
+        self._write(key, {"put": encode(value), **lifetime(ttl, keep_ttl, session)})
 
-    def delete(self, key: Data, *, session: AnySession | None = OMITTED) -> None:
+    def delete(self, key: Data, *, session: AnySession = OMITTED) -> None:
         """Delete a key at the commit. The option is that of Client.delete."""
-        self._write(key, {"delete": True, **lifetime(self._warn, session=session)})
+        self._write(key, {"delete": True, **lifetime(session=session)})
 
-    def add(self, key: Data, delta: int, *, ttl: Duration | None = OMITTED) -> None:
+    def add(self, key: Data, delta: int, *, ttl: Duration = OMITTED) -> None:
         """Add to a counter at the commit. Additions do not conflict unless the counter is read."""
-        self._write(key, {"add": str(delta), **lifetime(self._warn, ttl)})
+        self._write(key, {"add": str(delta), **lifetime(ttl)})
 
     async def delete_range(
         self,
-        prefix: Data = b"",
+        prefix: Data = OMITTED,
         *,
         start: Data = OMITTED,
         end: Data = OMITTED,
+        from_start: bool = False,
+        to_end: bool = False,
         all_keys: bool = False,
     ) -> int:
-        """Delete at the commit the keys that scan returns, and return their number.
+        """Delete keys at the commit, and return their number. See Client.delete_range.
 
-        Any other write to the span is a conflict. Without a prefix, start or end, all_keys must
-        be true.
+        Any other write to the span is a conflict.
         """
-        if all_keys == any(part and part is not OMITTED for part in (prefix, start, end)):
-            raise InvalidArgument("give either a prefix, a start or an end, or all_keys=True")
-        span = Span.to_delete(prefix, start, end, all_keys, self._warn)
+        span = Span.to_delete(prefix, start, end, from_start, to_end, all_keys)
+        self._check_writable()
         rows = self.scan(start=span.start, end=span.end, limit=_MAX_WRITES + 1, keys_only=True)
         keys = [row.key async for row in rows]
         if len(keys) > _MAX_WRITES:
@@ -166,10 +170,13 @@ class AsyncTransaction(AsyncReader):
         if self._returned:
             raise InvalidArgument("the transaction has ended: use it only inside its function")
 
-    def _write(self, key: Data, write: Json) -> None:
+    def _check_writable(self) -> None:
         if not self._writable:
             raise InvalidArgument("a view cannot write: use transact")
-        self._check_open()  # after a fork, the lock may be held forever
+        self._check_open()
+
+    def _write(self, key: Data, write: Json) -> None:
+        self._check_writable()  # after a fork, the lock may be held forever
         key = to_bytes(key)
         write["key"] = encode(key)
         with self._attempt.lock:
@@ -185,6 +192,9 @@ class AsyncTransaction(AsyncReader):
             self._undo.append((key, write))
         elif replaces(write):
             self._attempt.writes[key] = compact(self._attempt.writes[key])
+
+    def _committed(self) -> bool:
+        return self._attempt.succeeded and not self._undone()
 
     def _undone(self) -> bool:
         return self._failed or (self._outer is not None and self._outer._undone())
@@ -279,52 +289,38 @@ def innermost(given: AsyncTransaction) -> AsyncTransaction:
     return tx if tx and tx._attempt is given._attempt else given
 
 
-def enclosing(keeper: Keeper, tasks_join: bool, name: str) -> AsyncTransaction | None:
+def enclosing(keeper: Keeper, name: str) -> AsyncTransaction | None:
     """Return the transaction that a function must join if it is given none.
 
-    A task that outlives a successful transaction is on its own. One that has joined a failed
-    attempt must fail too, or a part of that attempt would commit.
+    Another task's context does not tell whether the task is a part of the transaction, which must
+    not commit alone, or a worker for other requests, whose writes must not be undone with it. So
+    its calls fail, unless the transaction has committed.
     """
-    if (tx := _inherited(keeper)) is None:
+    if (tx := _inherited(keeper)) is None or tx._committed():
         return None
-    transport = keeper.transport
-    foreign = tx._caller != transport.runtime.caller()
-    if foreign and not tasks_join:
-        return None
-    remedy = "start the task under flotilla.outside_transaction(), or set tasks_join=False"
-    if tx._attempt.succeeded and not tx._undone():
-        if tx._writable:
-            transport.warn(
-                f"{name} runs alone, because the transaction that started its task has "
-                f"committed: wait for the task, {remedy}"
-            )
-        return None
+    remedy = "pass it tx and wait for it, or start the task under flotilla.outside_transaction()"
     if tx._returned:
+        raise InvalidArgument(f"{name} runs in a task of a transaction that has ended: {remedy}")
+    if tx._caller != keeper.transport.runtime.caller():
         raise InvalidArgument(
-            f"the transaction that started this task has ended: wait for the task, {remedy}"
-        )
-    if foreign and tx._writable:
-        transport.warn(
-            f"{name} joins the transaction of another task or thread, and is undone if that "
-            f"fails: pass it tx, {remedy}"
+            f"{name} runs in another task or thread than the transaction that started it: {remedy}"
         )
     return tx
 
 
-def warn_of_other_clients(keeper: Keeper, tasks_join: bool, name: str) -> None:
-    """Warn of a transaction within that of another client, which may use another cluster."""
+def refuse_other_clients(name: str) -> None:
+    """Refuse a transaction within that of another client, which may use another cluster."""
     for other, tx in _current.get({}).items():
-        within = tasks_join or tx._caller == other.transport.runtime.caller()
-        committed = tx._attempt.succeeded and not tx._undone()
-        if within and not committed and tx._writable and _inherited(other):
-            keeper.transport.warn(
-                f"{name} commits alone, inside a transaction of another client: "
+        if tx._writable and not tx._committed() and _inherited(other):
+            raise InvalidArgument(
+                f"{name} would commit alone, inside a transaction of another client: "
                 "pass it tx, or call it under flotilla.outside_transaction()"
             )
 
 
 async def view(keeper: Keeper, function: Function[T], version: int) -> T:
     attempt = Attempt(keeper, version)
+    attempt.of_view = True
     tx = AsyncTransaction(attempt, checked=False, writable=False)
     try:
         return await tx._call(function, keeper)

@@ -12,7 +12,6 @@ from ._clusters import differ
 from ._errors import Conflict, RequestAborted
 from ._runtime import Lane, log
 from ._types import Json
-from ._warnings import Warner
 
 # How old the version that dates a request ID may be.
 _VERSION_SECONDS = 5.0
@@ -44,16 +43,11 @@ class Transport:
     """
 
     def __init__(
-        self,
-        route: Route,
-        timeout: float,
-        batcher: Callable[[], Batcher] | None = None,
-        strict_none: bool = False,
+        self, route: Route, timeout: float, batcher: Callable[[], Batcher] | None = None
     ) -> None:
         self.batcher = batcher
         self.route, self.runtime, self.closed = route, route.runtime, route.closed
         self.timeout, self.clusters = timeout, route.clusters
-        self.warn = Warner(strict_none)
         self.retrying: set[object] = set()  # the transactions that are admitted to retry
         self.on_close: set[Callable[[], object]] = self.closed.waiters
         self._version = ("0", "", -math.inf)  # a recent one, its cluster, and when it was requested
@@ -83,6 +77,7 @@ class Transport:
         serial: bool = False,
         headers: str = "",
         cluster: str = "",
+        of_lock: bool = False,
         lane: Lane = "call",
         batcher: Batcher | None = None,
         clock: RetryClock | None = None,
@@ -106,7 +101,7 @@ class Transport:
                 lone.calls += 1
         if batcher:
             response = await batcher.call(
-                Part(path, request, seconds, queued, writes, cluster, clock)
+                Part(path, request, seconds, queued, writes, cluster, clock, of_lock)
             )
         else:
             try:
@@ -123,6 +118,7 @@ class Transport:
                     serial=serial,
                     headers=headers,
                     cluster=cluster,
+                    of_lock=of_lock,
                 )
             finally:
                 if lone:
@@ -187,13 +183,18 @@ class Transport:
             self._note_version(response["snapshot"], response["cluster"], asked)
         return response
 
-    def write(self, request: Json, batcher: Batcher | None = None) -> Awaitable[int]:
-        """Commit a single write, in order with the caller's other writes to its key."""
+    def write(
+        self, request: Json, batcher: Batcher | None = None, observed: bool = False
+    ) -> Awaitable[int]:
+        """Commit a single write, in order with the caller's other writes to its key.
+
+        observed says that the caller will read the value that the write has left.
+        """
         shared = batcher or (self.batcher() if self.batcher else None)
         if shared is None:  # a thread's calls do not overlap
             return self.commit(request)
         return shared.order.run(
-            request, self.timeout, lambda left: self.commit(request, batcher, timeout=left)
+            request, observed, self.timeout, lambda left: self.commit(request, batcher, left)
         )
 
     async def commit(
@@ -202,8 +203,9 @@ class Transport:
         """Commit under a new request ID, and return the version.
 
         "cluster" has issued the request's snapshot and retry token. "clock" is its transaction's.
+        For "of_lock", see Call.
         """
-        cluster = request.pop("cluster", "")
+        cluster, of_lock = request.pop("cluster", ""), request.pop("of_lock", False)
         clock: RetryClock = request.pop("clock", None) or RetryClock()
         # The node queues such a commit after a conflict, and a second attempt would not wait.
         serial = bool(request.get("retry_token"))
@@ -230,6 +232,7 @@ class Transport:
                     writes=True,
                     serial=serial,
                     cluster=cluster or issuer,
+                    of_lock=of_lock,
                     lane=lane,
                     batcher=batcher,
                     clock=clock,

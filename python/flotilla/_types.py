@@ -2,14 +2,15 @@
 
 import json
 import math
+import re
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import Any, Protocol
 
+from ._clusters import NO_CLUSTER
 from ._errors import InvalidArgument
-from ._warnings import Warner
 
 # A key or value. Text is stored as UTF-8.
 Data = str | bytes | bytearray | memoryview
@@ -25,8 +26,15 @@ class _Omitted:
         return "<omitted>"
 
 
-# The default of an argument for which None or b"" is probably the result of a failed lookup.
+# The default of an argument for which None, 0 or b"" is probably the result of a failed lookup.
 OMITTED: Any = _Omitted()
+
+
+def given(name: str, value: object, meaning: str = "") -> bool:
+    """Return whether an argument was passed. None is an error, because it would change the call."""
+    if value is None:
+        raise InvalidArgument(f"{name} is None: pass a value, or omit {name}{meaning}")
+    return value is not OMITTED
 
 
 def to_bytes(data: Data) -> bytes:
@@ -88,10 +96,11 @@ class Event:
 
 @dataclass(frozen=True)
 class Batch:
-    """All changes of one or more versions, in order. A watch can resume after version."""
+    """All changes of one or more versions, in order. A watch can resume after position."""
 
     events: list[Event]
     version: int
+    position: str
 
 
 @dataclass(frozen=True)
@@ -125,31 +134,37 @@ class Span:
     end: bytes
 
     @classmethod
-    def of(cls, prefix: Data, start: Data, end: Data, warn: Warner, call: str) -> "Span":
+    def of(cls, prefix: Data, start: Data, end: Data) -> "Span":
         prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
         stem = prefix.rstrip(b"\xff")
         after = stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
         for name, bound in ("start", start), ("end", end):
             if bound not in (b"", after) and not bound.startswith(prefix):
-                warn(
-                    f"the {name} of a {call} is outside its prefix, so it selects all of the "
-                    "prefix or nothing: a bound is a full key, so begin it with the prefix",
-                    (prefix, bound),
+                raise InvalidArgument(
+                    f"{name} is {bound!r}, which is outside the prefix {prefix!r}: "
+                    "a bound is a full key, so begin it with the prefix"
                 )
-        return cls(max(prefix, start), min(filter(None, (end, after)), default=b""))
+        return cls(start or prefix, end or after)
 
     @classmethod
     def to_delete(
-        cls, prefix: Data, start: Data, end: Data, all_keys: bool, warn: Warner
+        cls, prefix: Data, start: Data, end: Data, from_start: bool, to_end: bool, all_keys: bool
     ) -> "Span":
-        for name, bound, side in ("start", start, "lower"), ("end", end, "upper"):
-            if bound is not OMITTED and not to_bytes(bound) and not all_keys:
-                warn.of_void_argument(
-                    f"{name} is empty, so delete_range has no {side} bound: "
-                    f"omit {name} if you mean that"
+        """Return the span of a range deletion, none of whose sides is open by accident."""
+        prefix = _nonempty("prefix", prefix, "all_keys=True to delete every key")
+        start = _nonempty("start", start, "from_start=True to delete from the first key on")
+        end = _nonempty("end", end, "to_end=True to delete through the last key")
+        if start or end or from_start or to_end:
+            if bool(start) == bool(from_start) or bool(end) == bool(to_end):
+                raise InvalidArgument(
+                    "delete_range needs both sides: "
+                    "give either start or from_start=True, and either end or to_end=True"
                 )
-        start, end = (b"" if bound is OMITTED else bound for bound in (start, end))
-        return cls.of(prefix, start, end, warn, "delete_range")
+            if all_keys:
+                raise InvalidArgument("all_keys=True deletes every key: give it without sides")
+        if bool(all_keys) == bool(prefix or start or end):
+            raise InvalidArgument("give either a prefix or a bound, or only all_keys=True")
+        return cls.of(prefix, start, end)
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (not self.end or key < self.end)
@@ -158,43 +173,55 @@ class Span:
         return {"start": encode(self.start), "end": encode(self.end)}
 
 
+def _nonempty(name: str, data: Data, alternative: str) -> bytes:
+    """Return an argument of a range deletion, or no bytes if it was omitted."""
+    if data is OMITTED:
+        return b""
+    if data is None or not (key := to_bytes(data)):
+        raise InvalidArgument(f"{name} is {data!r}: pass a key, or instead {alternative}")
+    return key
+
+
 class AnySession(Protocol):
     """A Session or an AsyncSession."""
 
     id: int
 
 
-def snapshot_of(warn: Warner, snapshot: int | None) -> int:
-    """Return the version to read, or 0 for the latest."""
-    if snapshot is None:
-        warn.of_void_argument(
-            "snapshot is None, so the call reads the latest data: omit snapshot if you mean that",
-            logs=False,
+def version_of(name: str, version: int) -> int:
+    """Return a version argument, or 0, which the API takes for the present, if it was omitted."""
+    if not given(name, version, " for the present"):
+        return 0
+    if not version or int(version) <= 0:
+        raise InvalidArgument(f"{name} is {version!r}: pass a version, or omit it for the present")
+    return int(version)
+
+
+def position_of(cluster: str, version: int) -> str:
+    return f"{cluster or NO_CLUSTER}-{version:016x}"
+
+
+def parse_position(position: object) -> tuple[str, int]:
+    """Return a position's cluster and version."""
+    match = isinstance(position, str) and re.fullmatch(r"([0-9a-f]{16})-([0-9a-f]{16})", position)
+    if not match or not (version := int(match[2], 16)):
+        raise InvalidArgument(
+            f"after is {position!r}: pass the position of a watch, scan or view, omit after to "
+            "start now, or read the history after a version with after_version"
         )
-    return int(snapshot or 0)
+    return match[1], version
 
 
 def lifetime(
-    warn: Warner,
-    ttl: Duration | None = OMITTED,
-    keep_ttl: bool = False,
-    session: AnySession | None = OMITTED,
+    ttl: Duration = OMITTED, keep_ttl: bool = False, session: AnySession = OMITTED
 ) -> Json:
     """Return the lifetime of a Write."""
     fields: Json = {}
-    if ttl is None:
-        warn.of_void_argument(
-            "ttl is None, so the call sets no expiry: omit ttl if you mean that", logs=False
-        )
-    elif ttl is not OMITTED:
+    if given("ttl", ttl, " for no expiry"):
         fields["ttl_ms"] = to_millis(ttl)
-    if keep_ttl:
+    if given("keep_ttl", keep_ttl) and keep_ttl:
         fields["keep_ttl"] = True
-    if session is None:
-        warn.of_void_argument(
-            "session is None, so the write belongs to no session: omit session if you mean that"
-        )
-    elif session is not OMITTED:
+    if given("session", session):
         fields["session"] = str(session.id)
     if len(fields) > 1:
         raise InvalidArgument("give only one of ttl, keep_ttl and session")
@@ -202,26 +229,15 @@ def lifetime(
 
 
 def single_write(
-    warn: Warner,
-    key: Data,
-    write: Json,
-    exists: bool | None = OMITTED,
-    version: int | None = OMITTED,
-    value: Data | None = OMITTED,
+    key: Data, write: Json, exists: bool = OMITTED, version: int = OMITTED, value: Data = OMITTED
 ) -> Json:
     """Return the commit of one Write, with conditions on its key."""
-    k = encode(key)
+    k, missing = encode(key), "; for a key that must not exist, pass if_exists=False"
     conditions: list[Json] = []
-    if exists is None or version is None or value is None:
-        name = "if_exists" if exists is None else "if_version" if version is None else "if_value"
-        warn.of_void_argument(
-            f"{name} is None, so it checks nothing: omit it, or for a key that must not exist, "
-            "pass if_exists=False"
-        )
-    if exists is not None and exists is not OMITTED:
+    if given("if_exists", exists):
         conditions.append({"key": k, "exists": exists})
-    if version is not None and version is not OMITTED:
+    if given("if_version", version, missing):
         conditions.append({"key": k, "version": str(version)})
-    if value is not None and value is not OMITTED:
+    if given("if_value", value, missing):
         conditions.append({"key": k, "value": encode(value)})
     return {"conditions": conditions, "writes": [{"key": k, **write}]}

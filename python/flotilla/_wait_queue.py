@@ -5,28 +5,37 @@ loss.go have the safety arguments:
 
     NAME/line                                      the last ticket, and a floor for all waiters
     NAME/line/0000000000000000042/SESSION-ATTEMPT  a waiter, with its ticket
+
+Nodes mark these keys. They refuse other writes to them, and show them only to reads of single keys
+and to spans from NAME/line or later to a ticket. Older clients can still change them.
 """
 
 import contextlib
+import math
 import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from ._clusters import differ
-from ._errors import Error, InvalidArgument, VersionTooOld
+from ._errors import ConditionFailed, Error, InvalidArgument, SessionEnded, VersionTooOld
 from ._runtime import Flag, log
 from ._scan import Scan
 from ._snapshot import Keeper, Snapshot
-from ._transaction import AsyncTransaction, transact
+from ._transaction import AsyncTransaction, Function, transact
 from ._types import Json, Row, Span, encode, row_of
 from ._watch import Feed
+
+T = TypeVar("T")
 
 # The bits of a version that follow its milliseconds.
 _LOGICAL_BITS = 18
 _TEMPORARY = b" temporary"
 # Keys with higher tickets may belong to an election with a longer name.
 END_OF_TERMS = 10**13
+# Tickets are times, so they tell the kinds apart. Lower ones are counters, which fit both.
+_FIRST_TERM = 10**11
 _MAX_OVERDUE_SECONDS = 1.5
 
 # A client's waiters by process, name and ticket. Each sets its flag when it stops waiting.
@@ -60,12 +69,23 @@ def _verifying(keeper: Keeper, ttl: float) -> Snapshot:
 
 class WaitQueue:
     def __init__(self, keeper: Keeper, waiting: Waiting, name: bytes, is_lock: bool) -> None:
+        if not name:
+            raise InvalidArgument("the name is empty: give each lock and election its own")
         self.keeper, self.transport = keeper, keeper.transport
         self.name, self.key = name, name + b"/line"
         self.is_lock = is_lock
         self._waiting = waiting
         # It never exists. A new holder deletes it, which conflicts with the checks of the last.
         self.fence = self.key_of(0)
+
+    async def transact(self, function: Function[T], admit_by: float = math.inf) -> T:
+        """Run a transaction that may write the keys of locks and elections."""
+
+        async def call(tx: AsyncTransaction) -> T:
+            tx._attempt.of_lock = True
+            return await function(tx)
+
+        return await transact(self.keeper, call, admit_by)
 
     def key_of(self, ticket: int) -> bytes:
         """Return the lowest key that a waiter with this ticket can have."""
@@ -90,7 +110,11 @@ class WaitQueue:
             return Tickets(0, 1, self.is_lock)
         if not (match := re.match(rb"(\d{1,19}) (\d{1,19})", value)):
             raise _foreign(self.key)
-        return Tickets(int(match[1]), int(match[2]), value.endswith(_TEMPORARY))
+        last = int(match[1])
+        if last >= _FIRST_TERM and (last >= END_OF_TERMS) != self.is_lock:
+            kinds = "an election, not a lock" if self.is_lock else "a lock, not an election"
+            raise InvalidArgument(f"{self.name!r} is {kinds}: use another name")
+        return Tickets(last, int(match[2]), value.endswith(_TEMPORARY))
 
     async def waiters(self, span: Span, limit: int, reverse: bool = False) -> tuple[list[Row], int]:
         """Return the current waiters in a span, and the version of that snapshot."""
@@ -112,7 +136,7 @@ class WaitQueue:
         rows = [row async for row in Scan(attempt, span, 2)]
         row = attempt.keys[self.key] = rows.pop(0) if rows and rows[0].key == self.key else None
         tickets = self.parse(row.value if row else None)
-        return tickets, not rows and tickets.last < END_OF_TERMS
+        return tickets, not rows
 
     async def lowest(self, tickets: Tickets) -> int | None:
         """Return the first waiter's ticket.
@@ -161,12 +185,13 @@ class WaitQueue:
         ahead = [key for key in waiting if key[:2] == queue and key[2] < ticket]
         return waiting[max(ahead)] if ahead else None
 
-    async def clean_up(self, key: bytes) -> None:
+    async def clean_up(self, key: bytes, overwritten: Flag) -> None:
         """Delete a waiter's key if it has outlived its session, and a free lock's ticket key."""
 
         async def delete(tx: AsyncTransaction) -> bool:
             value, own = await tx.get_many([self.key, key])
             if own is not None:
+                overwritten.set()
                 tx.delete(key)
             if own is not None or not self.is_lock:
                 return not self.is_lock
@@ -179,14 +204,18 @@ class WaitQueue:
             return True
 
         for pause in (0.001, 0.002, 0.004, 0.008):
-            if await transact(self.keeper, delete):
+            if await self.transact(delete):
                 return
             await self.transport.runtime.wait(pause)
+
+    async def destroy(self) -> None:
+        """Delete all its keys, whoever holds it. This is only for the start of a test."""
+        await self.transact(lambda tx: tx.delete_range(start=self.key, end=self.key_of(10**19 - 1)))
 
 
 @dataclass(eq=False)
 class Waiter:
-    """A waiter or holder. Anyone may delete or overwrite its keys, so it keeps reading them."""
+    """A waiter or holder. An older client may change its keys, so it keeps reading them."""
 
     queue: WaitQueue
     key: bytes = b""  # set once a commit may write it
@@ -232,25 +261,29 @@ class Waiter:
         if queue.time_of(self.written[1]) > self.ticket:
             return True
         await queue.transport.runtime.wait(0.001)
-        return await transact(queue.keeper, confirm)
+        return await queue.transact(confirm)
 
-    async def remove_with_tickets(self, session: int) -> bool:
-        """Delete its key and the ticket key if nobody has joined since. Return whether it did."""
+    async def remove(self, session: int) -> tuple[bool, bool]:
+        """Delete its key if that is unchanged, and the ticket key if nobody has joined since.
+
+        Return whether each was deleted. The answer also reveals a loss that nothing has noticed.
+        """
         queue, (cluster, version) = self.queue, self.written
-        if not self.temporary or self.floor != self.ticket or queue.time_of(version) <= self.ticket:
-            return False
-        request: Json = {
-            "conditions": [{"key": encode(queue.key), "version": str(version)}],
-            "writes": [
-                {"key": encode(queue.key), "delete": True},
-                {"key": encode(self.key), "delete": True, "session": str(session)},
-            ],
-            "cluster": cluster,
-        }
-        with contextlib.suppress(Error):  # the caller then removes only its own key
-            await queue.transport.commit(request)
-            return True
-        return False
+        writes: list[Json] = [{"key": encode(self.key), "delete": True, "session": str(session)}]
+        if self.temporary and self.floor == self.ticket and queue.time_of(version) > self.ticket:
+            writes.append({"key": encode(queue.key), "delete": True})
+        while writes:
+            conditions = [{"key": write["key"], "version": str(version)} for write in writes]
+            request = {"conditions": conditions, "writes": writes, "cluster": cluster}
+            try:
+                await queue.transport.commit({**request, "of_lock": True})
+                return True, len(writes) > 1
+            except (ConditionFailed, SessionEnded):
+                writes = writes[:-1]
+            except Error:  # the key may be gone now, so no further failure would prove a loss
+                return False, False
+        self.lost.set()
+        return False, False
 
     async def position(self, ttl: float) -> tuple[bool, bytes | None, int]:
         """Return whether it is queued, its predecessor's key, and the version of that snapshot."""
@@ -278,7 +311,7 @@ async def delete_keys(waiters: list[Waiter]) -> None:
             tx.delete(each.key)
 
     if waiters:
-        await transact(waiters[0].queue.keeper, delete)
+        await waiters[0].queue.transact(delete)
 
 
 async def verify(holders: set[Waiter], session: int, ttl: float) -> None:
@@ -296,8 +329,7 @@ async def verify(holders: set[Waiter], session: int, ttl: float) -> None:
                     holders.discard(each)
                     log.warning(
                         "a lock or leadership of session %016x was lost, because the session has "
-                        "ended or its keys were deleted or overwritten: let nothing else write or "
-                        "delete the keys that begin with its name and /line",
+                        "ended or its keys were deleted or overwritten",
                         session,
                     )
                     each.lost.set()

@@ -12,7 +12,18 @@ from ._connection import NetworkError
 from ._errors import InvalidArgument, Unavailable
 from ._runtime import Flag, idle, log
 from ._transport import Transport
-from ._types import Batch, Duration, Event, Span, event_of, to_timeout
+from ._types import (
+    OMITTED,
+    Batch,
+    Duration,
+    Event,
+    Span,
+    event_of,
+    parse_position,
+    position_of,
+    to_timeout,
+    version_of,
+)
 
 # A node sends a message every 5 seconds.
 _SILENCE_SECONDS = 12.0
@@ -43,27 +54,25 @@ class AsyncWatch:
 
     @classmethod
     async def _start(
-        cls, transport: Transport, span: Span, after: int, cluster: str
+        cls, transport: Transport, span: Span, after: str, after_version: int
     ) -> "AsyncWatch":
-        if cluster and not (cluster.isascii() and cluster.isalnum()):
-            raise InvalidArgument(f"the cluster is {cluster!r}: pass that of an earlier watch")
-        cluster = (cluster or transport.clusters.origin(int(after))) if after else ""
-        return cls(await Feed.start(transport, span, after, cluster))
+        version = version_of("after_version", after_version)
+        cluster = transport.clusters.origin(version)
+        if after is not OMITTED:
+            if version:
+                raise InvalidArgument("give only one of after and after_version")
+            cluster, version = parse_position(after)
+        return cls(await Feed.start(transport, span, version, cluster))
+
+    @property
+    def position(self) -> str:
+        """All changes up to here have been returned. A watch of any client can resume after it."""
+        return position_of(self._feed.cluster, self._feed.version)
 
     @property
     def version(self) -> int:
-        """All changes up to this version have been returned. A new watch can resume after it."""
+        """All changes up to this version have been returned. Reads can take it as a snapshot."""
         return self._feed.version
-
-    @version.setter
-    def version(self, version: int) -> None:
-        self._feed.version = version
-        self._feed.cluster = self._feed._transport.clusters.origin(version)
-
-    @property
-    def cluster(self) -> str:
-        """The ID of the cluster that has issued version. Store the two together."""
-        return self._feed.cluster
 
     @property
     def closed(self) -> bool:
@@ -188,7 +197,7 @@ class Feed:
             if version := int(message["version"]):  # otherwise the batch continues
                 self._transport.clusters.note_version(self.cluster, version)
                 if events:
-                    return Batch(events, version)
+                    return Batch(events, version, position_of(self.cluster, version))
                 self.version = version
         return None
 

@@ -3,13 +3,16 @@
 import asyncio
 import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from typing import Any, cast
 
 import flotilla
 
 _loop = asyncio.new_event_loop()
 threading.Thread(target=_loop.run_forever, daemon=True).start()
+# The thread of a transaction's function has a queue, so that its calls run in the function's task.
+_thread = threading.local()
 
 
 def _outward(value: Any) -> Any:
@@ -24,7 +27,23 @@ def _inward(value: Any) -> Any:
         return value.inner if isinstance(value, _Blocking) else value
 
     async def in_thread(*args: Any) -> Any:
-        return await asyncio.to_thread(value, *map(_outward, args))
+        calls = asyncio.Queue[tuple[Awaitable[Any], Future[Any]] | None]()
+
+        def run() -> Any:
+            _thread.calls = calls
+            try:
+                return value(*map(_outward, args))
+            finally:
+                del _thread.calls
+                _loop.call_soon_threadsafe(calls.put_nowait, None)
+
+        result = asyncio.ensure_future(asyncio.to_thread(run))
+        while call := await calls.get():
+            try:
+                call[1].set_result(await call[0])
+            except Exception as error:
+                call[1].set_exception(error)
+        return await result
 
     vars(in_thread)["__signature__"] = inspect.signature(value)
     return in_thread
@@ -35,6 +54,9 @@ def _call(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = function(*map(_inward, args), **{k: _inward(v) for k, v in kwargs.items()})
         return await result if inspect.isawaitable(result) else result
 
+    if calls := getattr(_thread, "calls", None):
+        _loop.call_soon_threadsafe(calls.put_nowait, (on_loop(), done := Future[Any]()))
+        return _outward(done.result())
     return _outward(asyncio.run_coroutine_threadsafe(on_loop(), _loop).result())
 
 

@@ -39,20 +39,24 @@ class Runner:
     def rows(self, s: Step) -> list[flotilla.Row]:
         return list(self.db.scan(**self.span(s), limit=s.get("limit"), reverse="reverse" in s))
 
+    def options(self, s: Step) -> dict[str, Any]:
+        """Return the optional arguments that a step has."""
+        known = {
+            "ttl_ms": ("ttl", s.get("ttl_ms", 0) / 1000),
+            "keep_ttl": ("keep_ttl", True),
+            "session": ("session", self.session),
+            "if_exists": ("if_exists", s.get("if_exists")),
+            "if_value": ("if_value", s.get("if_value")),
+            "if_marked": ("if_version", self.marked),
+            "at_mark": ("snapshot", self.marked),
+        }
+        return dict(option for field, option in known.items() if field in s)
+
     def put(self, s: Step) -> None:
-        self.last = self.db.put(
-            self.key(s["key"]),
-            s["value"].encode("latin1"),
-            ttl=s["ttl_ms"] / 1000 if "ttl_ms" in s else None,
-            keep_ttl="keep_ttl" in s,
-            session=self.session if "session" in s else None,
-            if_exists=s.get("if_exists"),
-            if_value=s.get("if_value"),
-            if_version=self.marked if "if_marked" in s else None,
-        )
+        self.last = self.db.put(self.key(s["key"]), s["value"].encode("latin1"), **self.options(s))
 
     def delete(self, s: Step) -> None:
-        self.db.delete(self.key(s["key"]), if_value=s.get("if_value"))
+        self.db.delete(self.key(s["key"]), **self.options(s))
 
     def add(self, s: Step) -> None:
         self.db.add(self.key(s["key"]), s["delta"])
@@ -89,7 +93,7 @@ class Runner:
         self.session.close()
 
     def get(self, s: Step) -> str:
-        row = self.db.get_row(self.key(s["key"]), snapshot=self.marked if "at_mark" in s else 0)
+        row = self.db.get_row(self.key(s["key"]), **self.options(s))
         if row is None:
             return "missing"
         return "=" + row.value.decode("latin1") + (" expires" if row.expires else "")
@@ -101,7 +105,8 @@ class Runner:
         return str(len(self.rows(s)))
 
     def delete_range(self, s: Step) -> str:
-        return str(self.db.delete_range(**self.span(s)))
+        sides: Step = {"from_start": "start" not in s, "to_end": "end" not in s}
+        return str(self.db.delete_range(**self.span(s), **sides))
 
     def copy(self, s: Step) -> str:
         attempts = 0
@@ -121,7 +126,7 @@ class Runner:
 
     def watch(self, s: Step) -> str:
         events: list[flotilla.Event] = []
-        with self.db.watch(**self.span(s), after=self.marked) as watch:
+        with self.db.watch(**self.span(s), after_version=self.marked) as watch:
             while len(events) < s["count"]:
                 events += next(watch).events
         return self.pairs(events)
@@ -135,7 +140,7 @@ class Runner:
         options: dict[str, Any] = {
             "timeout": s.get("wait_ms", 60_000) / 1000,
             "ttl": SESSION_TTL,
-            "session": self.session if "session" in s else None,
+            **self.options(s),
         }
         name = self.key(s["key"])
         self.holders[s.get("holder", "")] = (
@@ -160,10 +165,6 @@ class Runner:
 
         self.db.transact(run)
         return f"{attempts} attempts"
-
-    def await_loss(self, s: Step) -> str:
-        holder = self.holders[s["holder"]]
-        return "ok" if holder.wait(60) and not holder.alive else "still held"
 
     def run(self, s: Step) -> str:
         try:

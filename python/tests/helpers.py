@@ -1,9 +1,12 @@
 """Clusters, and proxies that break on purpose."""
 
+import base64
 import contextlib
 import http.client
 import http.server
+import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -18,8 +21,9 @@ import flotilla
 
 Connect = Callable[..., flotilla.Client]
 
-BIN = Path(os.environ["FLOTILLA_BIN_DIR"])
-FIRST_PORT = int(os.environ["FLOTILLA_TEST_PORT"])
+# A node refuses variables that it does not know.
+BIN = Path(os.environ.pop("FLOTILLA_BIN_DIR"))
+FIRST_PORT = int(os.environ.pop("FLOTILLA_TEST_PORT"))
 WAIT_SECONDS = 60
 NEVER = 10 * WAIT_SECONDS
 
@@ -35,7 +39,7 @@ class Cluster:
         )
         self.certs = ["--certs", str(self.dir / "certs")] if secure else []
         if secure:
-            for what in (["create-ca"], ["node", "127.0.0.1"], ["client", "admin"]):
+            for what in (["create-ca"], ["node", "127.0.0.1"], ["client", "root"]):
                 self.run("cert", *what)
         self.processes = [self.spawn(i) for i in range(nodes)]
         self.run("health", "--wait", "60s", "--endpoints", self.native[0])
@@ -80,7 +84,7 @@ class Proxy(http.server.ThreadingHTTPServer):
         proxy = self
         self.aborts = 0  # responses with REQUEST_ABORTED
         self.garbles = False  # cuts the requests short
-        self.cluster: Callable[[bytes], str] | None = None  # names the cluster of a response
+        self.cluster: Callable[[bytes], str] | None = None  # of a response; each follows cluster 1
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_POST(self) -> None:
@@ -99,6 +103,7 @@ class Proxy(http.server.ThreadingHTTPServer):
                         self.send_header("Flotilla-Single-Use-Ids", value)
                     if proxy.cluster:
                         self.send_header("Flotilla-Cluster", proxy.cluster(body))
+                        self.send_header("Flotilla-Predecessors", f"{1:016x}")
                     self.end_headers()
                     self.wfile.write(body)
 
@@ -117,6 +122,30 @@ def eventually(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+def lock_rows(db: flotilla.Client, name: str) -> list[flotilla.Row]:
+    """Return the ticket key of a lock or election, and its waiters."""
+    return list(db.scan(start=f"{name}/line", end=f"{name}/line/{'9' * 19}"))
+
+
+def waiters(db: flotilla.Client, name: str) -> list[flotilla.Row]:
+    return [row for row in lock_rows(db, name) if not row.key.endswith(b"/line")]
+
+
+def write_as_old_client(node: str, writes: dict[bytes, bytes | None], session: int = 0) -> None:
+    """Put or delete keys like a client from which the node does not protect those of locks."""
+    fields: list[dict[str, object]] = [
+        {"key": base64.b64encode(key).decode()}
+        | ({"delete": True} if value is None else {"put": base64.b64encode(value).decode()})
+        | ({"session": str(session)} if session else {})
+        for key, value in writes.items()
+    ]
+    with contextlib.closing(http.client.HTTPConnection(node)) as connection:
+        headers = {"Content-Type": "application/json"}
+        connection.request("POST", "/v1/commit", json.dumps({"writes": fields}), headers)
+        with connection.getresponse() as response:
+            assert response.status == 200, response.read()
 
 
 def in_child(function: Callable[[], object]) -> None:
@@ -140,7 +169,10 @@ class Relay:
         self.on_request: Callable[[bytes], object] = len
         self.on_response: Callable[[bytes], object] = len
         self.reply = b""  # replaces the node
-        self._node = node  # for new connections
+        self.checks_cluster = True  # unlike an older node
+        self._node = self._first = node  # for new connections
+        self._heir = ""  # the node that appears to have taken over from the first
+        self._predecessor = b""
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=512)
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         self._sockets = [self._listener]
@@ -163,6 +195,14 @@ class Relay:
             with contextlib.suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)
 
+    def name_successor(self, node: str) -> None:
+        """Make a node's responses say that its cluster has taken over from the first node's."""
+        with contextlib.closing(http.client.HTTPConnection(self._first)) as connection:
+            connection.request("GET", "/healthz")
+            with connection.getresponse() as response:
+                self._predecessor = response.headers["Flotilla-Cluster"].encode()
+        self._heir, self.checks_cluster = node, False
+
     def close(self) -> None:
         for each in self._sockets:
             with contextlib.suppress(OSError):
@@ -175,19 +215,27 @@ class Relay:
             while True:
                 self._sockets.append(client := self._listener.accept()[0])
                 host, port = self._node.split(":")
+                heir = f"{host}:{port}" == self._heir
                 self._sockets.append(node := socket.create_connection((host, int(port))))
                 self.connections += 1
                 for ends in (client, node, True), (node, client, False):
-                    args = (*ends, self.connections)
+                    args = (*ends, self.connections, heir)
                     threading.Thread(target=self._copy, args=args, daemon=True).start()
 
-    def _copy(self, source: socket.socket, target: socket.socket, up: bool, number: int) -> None:
+    def _copy(
+        self, source: socket.socket, target: socket.socket, up: bool, number: int, heir: bool
+    ) -> None:
         with contextlib.suppress(OSError):
             target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(1 << 16):
                 self.sent += up * len(data)
                 self.received += (not up) * len(data)
                 (self.on_request if up else self.on_response)(data)
+                if up and not self.checks_cluster:
+                    data = re.sub(rb"Flotilla-Follows: \w+\r\n", b"", data)
+                if heir and not up:
+                    named = b"Flotilla-Predecessors: %s\r\nFlotilla-Cluster:" % self._predecessor
+                    data = data.replace(b"Flotilla-Cluster:", named)
                 if up and self.reply:
                     source.sendall(self.reply)
                 elif number > self.forgotten:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from unittest import mock
 
 import pytest
-from helpers import WAIT_SECONDS, eventually
+from helpers import WAIT_SECONDS, eventually, waiters
 
 import flotilla
 from flotilla import AsyncClient, AsyncTransaction, Client, InvalidArgument
@@ -66,8 +66,8 @@ async def test_cancellation_loses_and_confuses_nothing(db: AsyncClient) -> None:
 @with_client
 async def test_a_cancelled_waiter_leaves_the_queue(db: AsyncClient) -> None:
     async with db.session(600) as shared:
-        for session in [shared, None] * 3:
-            acquire = functools.partial(db.lock, "lock", ttl=600, timeout=60, session=session)
+        for options in list[dict[str, Any]]([{"session": shared}, {}]) * 3:
+            acquire = functools.partial(db.lock, "lock", ttl=600, timeout=60, **options)
             await (await impatiently(acquire)).release()
 
 
@@ -77,7 +77,7 @@ async def test_concurrent_nested_calls_take_turns(db: AsyncClient) -> None:
     async def increment(tx: AsyncTransaction) -> None:
         tx.put("n", str(int(await tx.get("n") or 0) + 1))
 
-    await db.transact(lambda _: asyncio.gather(increment(), increment()))
+    await db.transact(lambda tx: asyncio.gather(increment(tx), increment(tx)))
     assert await db.get("n") == b"2"
 
 
@@ -97,47 +97,56 @@ async def test_a_task_that_outlives_a_failed_transaction_commits_nothing(db: Asy
 
 @with_client
 async def test_a_nested_view_misses_the_writes_of_a_failing_sibling(db: AsyncClient) -> None:
+    @db.transactional
     async def fail(tx: AsyncTransaction) -> None:
         tx.put("k", "undone")
         await tx.get("other")
         raise LookupError
 
-    async def both(_: AsyncTransaction) -> object:
-        view = db.view(lambda tx: tx.get("k"))
-        return (await asyncio.gather(db.transact(fail), view, return_exceptions=True))[1]
+    @db.transactional
+    async def read(_: AsyncTransaction) -> object:
+        return await db.view(lambda view: view.get("k"))
+
+    async def both(tx: AsyncTransaction) -> object:
+        return (await asyncio.gather(fail(tx), read(tx), return_exceptions=True))[1]
 
     assert await db.transact(both) is None
 
 
-@pytest.mark.parametrize("how", ["default", "option", "outside"])
-def test_a_task_joins_without_tx_only_with_a_warning(
-    flotilla_node: Node, flotilla_db: Client, caplog: pytest.LogCaptureFixture, how: str
-) -> None:
-    db = AsyncClient(flotilla_node.endpoint, tasks_join=how != "option")
-
+@with_client
+async def test_a_task_joins_only_with_tx(db: AsyncClient) -> None:
     @db.transactional
     async def pay(tx: AsyncTransaction, name: str) -> None:
         tx.put(name, "")
 
+    async def refuse_other_tasks(_: object) -> None:
+        for call in pay("worker"), db.view(lambda view: view.get("k")):
+            with pytest.raises(InvalidArgument, match=r"another task.*outside_transaction"):
+                await asyncio.create_task(call)
+
     async def order(tx: AsyncTransaction) -> None:
         await pay("same task")
         await asyncio.gather(pay(tx, "given"))
-        assert "joins" not in caplog.text
-        with flotilla.outside_transaction() if how == "outside" else contextlib.nullcontext():
-            worker = asyncio.create_task(pay("worker"))
+        await refuse_other_tasks(tx)
+        with flotilla.outside_transaction():
+            worker = asyncio.create_task(pay("outside"))
         await worker
         raise LookupError(asyncio.create_task(pay(tx, "straggler")))
 
-    async def main() -> None:
-        async with db:
-            with pytest.raises(LookupError) as failure:
-                await db.transact(order)
-            with pytest.raises(InvalidArgument, match="ended"):
-                await failure.value.args[0]
+    async def later() -> None:
+        await committed.wait()
+        await pay("later")
 
-    asyncio.run(main())
-    assert [row.key for row in flotilla_db.scan()] == ([] if how == "default" else [b"worker"])
-    assert ("pay joins" in caplog.text) == (how == "default")
+    with pytest.raises(LookupError) as failure:
+        await db.transact(order)
+    with pytest.raises(InvalidArgument, match="ended"):
+        await failure.value.args[0]
+    await db.view(refuse_other_tasks)
+    committed = asyncio.Event()
+    tasks = await db.transact(lambda _: [asyncio.create_task(later())])
+    committed.set()
+    await tasks[0]
+    assert [row.key async for row in db.scan()] == [b"later", b"outside"]
 
 
 @with_client
@@ -148,11 +157,12 @@ async def test_a_task_of_an_undone_nested_call_commits_nothing(db: AsyncClient) 
         await committed.wait()
         await db.transact(lambda tx: tx.put("charged", ""))
 
+    @db.transactional
     async def middle(_: AsyncTransaction) -> None:
         await db.transact(lambda _: tasks.append(asyncio.create_task(straggle())))
         raise LookupError
 
-    await db.transact(lambda _: asyncio.gather(db.transact(middle), return_exceptions=True))
+    await db.transact(lambda tx: asyncio.gather(middle(tx), return_exceptions=True))
     committed.set()
     with pytest.raises(InvalidArgument, match="ended"):
         await tasks[0]
@@ -172,7 +182,8 @@ def test_contending_tasks_share_connections(
 
     async def count(self: Connection, *args: Any) -> None:
         await connect(self, *args)
-        opened.append(self)
+        if isinstance(self._runtime, AsyncioRuntime):
+            opened.append(self)
         counts.append(sum(each.socket.fileno() >= 0 for each in opened))
 
     async def increment(tx: AsyncTransaction) -> None:
@@ -187,7 +198,7 @@ def test_contending_tasks_share_connections(
 
         async with lock:
             done = asyncio.gather(*(work() for _ in range(tasks)))
-            while locking and len([row async for row in db.scan("lock/line/")]) <= tasks:
+            while locking and len(waiters(flotilla_db, "lock")) <= tasks:
                 await asyncio.sleep(0.02)
         await done
 
@@ -214,23 +225,18 @@ async def test_a_retry_does_not_wait_for_the_calls_that_may_wait_for_it(db: Asyn
         await asyncio.wait_for(db.transact(work), WAIT_SECONDS)
 
 
-@pytest.mark.parametrize("tasks_join", [False, True])
 @pytest.mark.parametrize("where", ["task", "thread", "straggler"])
-def test_another_clients_transaction_in_a_task_or_thread_is_reported(
-    flotilla_node: Node,
-    flotilla_db: Client,
-    caplog: pytest.LogCaptureFixture,
-    where: str,
-    tasks_join: bool,
+def test_another_clients_transaction_in_a_task_or_thread_is_refused(
+    flotilla_node: Node, flotilla_db: Client, where: str
 ) -> None:
-    other = AsyncClient(flotilla_node.endpoint, tasks_join=tasks_join)
+    other = AsyncClient(flotilla_node.endpoint)
     failed = asyncio.Event()
 
     async def pay() -> None:
         if where == "straggler":
             await failed.wait()
         if where == "thread":
-            with Client(flotilla_node.endpoint, tasks_join=tasks_join) as blocking:
+            with Client(flotilla_node.endpoint) as blocking:
                 await asyncio.to_thread(blocking.transact, lambda tx: tx.put("paid", ""))
         else:
             await other.transact(lambda tx: tx.put("paid", ""))
@@ -238,7 +244,7 @@ def test_another_clients_transaction_in_a_task_or_thread_is_reported(
     async def order(_: AsyncTransaction) -> None:
         task = asyncio.create_task(pay())
         if where != "straggler":
-            await task
+            await asyncio.wait([task])
         raise LookupError(task)
 
     async def main(db: AsyncClient) -> None:
@@ -246,11 +252,11 @@ def test_another_clients_transaction_in_a_task_or_thread_is_reported(
             with pytest.raises(LookupError) as failure:
                 await db.transact(order)
             failed.set()
-            await failure.value.args[0]
+            with pytest.raises(InvalidArgument, match="commit alone"):
+                await failure.value.args[0]
 
     with_client(main)(flotilla_node, flotilla_db)
-    assert flotilla_db.get("paid") == b""
-    assert ("commits alone" in caplog.text) == tasks_join
+    assert flotilla_db.get("paid") is None
 
 
 def test_a_retry_inside_a_retry_does_not_wait_for_its_slot(

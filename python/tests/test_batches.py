@@ -493,6 +493,7 @@ def test_a_batch_fails_over(
     monkeypatch.setattr(_asyncio_batch, "_SPARE_SLOTS", 4)
     db = connect([relay.address, flotilla_node.endpoint], timeout=NEVER)
     db._transport.route.pool.targets()[0].failed = -2  # the first choice
+    db._transport.clusters.bound = True  # or a survey could find it slow
 
     def kill(_: bytes) -> None:
         relay.on_response = len
@@ -533,6 +534,7 @@ def test_a_refusal_concerns_only_its_node(gateway: Gateway, flotilla_node: Node)
     async def test(db: AsyncClient) -> None:
         pool = db._transport.route.pool
         pool.targets()[0].failed = -2  # the first choice
+        db._transport.clusters.bound = True
         assert await together(db, map(db.get, KEYS)) == [None] * len(KEYS)
         pool.avoid(pool.targets()[0])
         assert await together(db, map(db.get, KEYS)) == [None] * len(KEYS)
@@ -547,6 +549,7 @@ def test_batched_calls_keep_their_versions_in_their_cluster(connect: Connect, re
     version = db.put("site", "a")
     with Node(binary=BIN / "flotilla-node") as other:
         connect(other.endpoint).put("site", "b")
+        relay.name_successor(other.endpoint)
         relay.move(other.endpoint)
         with contextlib.suppress(flotilla.BatchFailed), db.batch() as batch:
             old = [batch.get("site", snapshot=version) for _ in range(3)]

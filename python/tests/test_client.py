@@ -213,7 +213,7 @@ class ClientTest(unittest.TestCase):
         lost = threading.Event()
         db = self.open(self.proxy(lambda _: lost.is_set()).address)
         session = db.session(3)
-        with self.db.watch("held", after=db.put("held", "", session=session)) as watch:
+        with self.db.watch("held", after_version=db.put("held", "", session=session)) as watch:
             lost.set()
             self.assertTrue(session.wait(WAIT_SECONDS))
             self.assertIsNone(next(watch).events[0].value)

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import closing
 
 import pytest
-from helpers import WAIT_SECONDS, Connect, Proxy, Relay
+from helpers import WAIT_SECONDS, Connect, Proxy, Relay, lock_rows, waiters, write_as_old_client
 
-from flotilla import AsyncClient, AsyncReader, Client
+from flotilla import AsyncClient, AsyncReader, Client, SessionEnded
 from flotilla.testing import Node
 
 
@@ -43,7 +43,7 @@ def test_a_free_lock_takes_four_requests(
         paths.clear()
         use(db)
         assert paths == ["create-session", "read", "commit", "end-session"]
-        assert [row.key for row in db.scan()] == left
+        assert [row.key for row in lock_rows(db, "name")] == left
 
 
 @pytest.mark.usefixtures("no_timers")
@@ -55,17 +55,17 @@ def test_a_free_lock_takes_three_requests_with_a_given_session(
         paths = record_calls(relay)
         db.lock("name", session=session).release()
         assert paths == ["read", "commit", "commit"]
-        assert not list(db.scan())
+        assert not lock_rows(db, "name")
 
 
 def test_a_lock_leaves_no_key_if_the_node_does_not_report_overwritten_keys(
     connect: Connect, flotilla_node: Node, flotilla_db: Client
 ) -> None:
     with closing(Proxy(flotilla_node.endpoint)) as proxy:  # it drops the header
-        with connect(proxy.address).lock("name"):
-            row = next(iter(flotilla_db.scan("name/line/")))
-            flotilla_db.put(row.key, row.value)
-        assert not list(flotilla_db.scan())
+        with pytest.raises(SessionEnded), connect(proxy.address).lock("name"):
+            (row,) = waiters(flotilla_db, "name")
+            write_as_old_client(flotilla_node.endpoint, {row.key: row.value})
+        assert not lock_rows(flotilla_db, "name")
 
 
 @pytest.mark.usefixtures("no_timers")

@@ -128,9 +128,10 @@ def node_error(status: int, code: bytes) -> bytes:
 
 
 def test_a_rate_limit_keeps_the_connections(connect: Connect, relay: Relay) -> None:
-    replies = [node_error(429, b"OVERLOADED")] * 6
+    db, replies = connect([relay.address] * 2), [node_error(429, b"OVERLOADED")] * 6
+    db._transport.clusters.bound = True  # or it would survey the endpoints
     relay.on_request = lambda _: setattr(relay, "reply", replies.pop() if replies else b"")
-    assert connect([relay.address] * 2).get("k") is None
+    assert db.get("k") is None
     assert relay.connections == 2
 
 

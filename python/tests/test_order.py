@@ -1,11 +1,12 @@
-"""A few overlapping writes to one key take effect in call order, and many do not take turns."""
+"""Overlapping writes to one key take effect in call order, and take few steps."""
 
 import asyncio
 import contextlib
-import itertools
+import math
 import random
 import time
-from collections.abc import Callable, Iterator
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,6 +16,8 @@ from test_batches import Gateway, run, until
 
 import flotilla
 from flotilla import AsyncClient, Client
+from flotilla._types import encode, lifetime, single_write
+from flotilla._write_order import WriteOrder
 from flotilla.testing import Node
 
 
@@ -60,10 +63,10 @@ class Model:
         """Apply a write of a kind, and return it with whether it succeeds."""
         n, adds = draw.randrange(1000), kind.startswith("add")
         hours = int(kind[-1]) if adds else draw.randrange(3)
-        lifetime = {"ttl": hours * HOUR} if hours else {}
+        ttl = {"ttl": hours * HOUR} if hours else {}
         if adds:
             self.value, self.hours = b"%d" % (int(self.value or 0) + n), self.hours or hours
-            return lambda db, key: db.add(key, n, **lifetime), True
+            return lambda db, key: db.add(key, n, **ttl), True
         exists, present = draw.random() < 0.5, self.value is not None
         choices: dict[str, tuple[dict[str, object], bool]] = {
             "overwrite": ({}, True),
@@ -73,7 +76,7 @@ class Model:
         }
         options, holds = choices[kind]
         if kind == "keep_ttl":
-            hours, lifetime = self.hours, {}
+            hours, ttl = self.hours, {}
         elif draw.random() < 0.25:
             if holds:
                 self.value, self.hours = None, 0
@@ -81,41 +84,177 @@ class Model:
         value = b"%d" % n
         if holds:
             self.value, self.hours = value, hours
-        return lambda db, key: db.put(key, value, **options, **lifetime), holds
+        return lambda db, key: db.put(key, value, **options, **ttl), holds
 
-    def draw_five_steps(self, draw: random.Random) -> list[tuple[Write, bool]]:
+    def draw_burst(self, draw: random.Random) -> list[tuple[Write, bool]]:
         conditions, additions = ["if_exists", "if_value"], ["add 0", "add 1", "add 2"]
         mixed = ["overwrite", "keep_ttl", *conditions, *additions]
-        kinds = draw.choice([mixed, mixed, conditions, additions])
-        writes, steps = list[tuple[Write, bool]](), 5
-        while steps:
-            kind = draw.choice(kinds)
-            can_run = kind.startswith("add") or (kind == "overwrite" and steps > 1)
-            count = draw.randrange(2, 10) if can_run and draw.random() < 0.5 else 1
-            steps -= 2 if kind == "overwrite" and count > 1 else 1
-            writes += (self.draw_write(draw, kind) for _ in range(count))
-        return writes
+        kinds = draw.choice([mixed, draw.sample(mixed, 3), draw.sample(mixed, 2), additions])
+        return [self.draw_write(draw, draw.choice(kinds)) for _ in range(draw.randrange(1, 25))]
 
 
-def test_five_steps_of_a_batch_match_a_sequential_model(db: Client) -> None:
+class Simulation:
+    """Stands for a client and its node, which applies the writes that were sent in any order."""
+
+    def __init__(self, draw: random.Random) -> None:
+        self.state, self.steps, self._draw = Model(), 0, draw
+        self._sent: list[tuple[dict[str, Any], asyncio.Future[int]]] = []
+        self._order = WriteOrder(self._suspend, 1)
+
+    def put(self, key: str, value: bytes, **options: Any) -> Awaitable[int]:
+        return self._write(key, {"put": encode(value)}, **options)
+
+    def delete(self, key: str, **options: Any) -> Awaitable[int]:
+        return self._write(key, {"delete": True}, **options)
+
+    def add(self, key: str, delta: int, **options: Any) -> Awaitable[int]:
+        return self._write(key, {"add": delta}, **options)
+
+    async def answer(self, share: float = 1) -> bool:
+        """Apply some of the writes that have arrived, and return whether there were any."""
+        for _ in range(3):  # a write ends, the next ones are woken, and they arrive
+            await asyncio.sleep(0)
+        sent, count = self._sent, math.ceil(share * len(self._sent))
+        self._draw.shuffle(sent)
+        self._sent, self.steps = sent[count:], self.steps + bool(sent)
+        for request, result in sent[:count]:
+            if self._holds(request["conditions"]):
+                result.set_result(self._apply(request["writes"][0]))
+            else:
+                result.set_exception(flotilla.ConditionFailed())
+        return bool(sent)
+
+    def _suspend(self) -> tuple[Awaitable[object], Callable[[], None]]:
+        return (turn := asyncio.Event()).wait(), turn.set
+
+    def _write(
+        self, key: str, write: dict[str, Any], observed: bool = False, **options: Any
+    ) -> Awaitable[int]:
+        conditions = {k[3:]: options.pop(k) for k in list(options) if k.startswith("if_")}
+        request = single_write(key, write | lifetime(**options), **conditions)
+
+        def commit(_: float) -> Awaitable[int]:
+            self._sent.append((request, asyncio.Future()))
+            return self._sent[-1][1]
+
+        return self._order.run(request, observed, NEVER, commit)
+
+    def _holds(self, conditions: list[dict[str, Any]]) -> bool:
+        value = self.state.value
+        actual = {"exists": value is not None, "value": value and encode(value)}
+        return all(actual[name] == c[name] for c in conditions for name in actual if name in c)
+
+    def _apply(self, write: dict[str, Any]) -> int:
+        """Return the new value, in place of a version."""
+        old, hours = self.state, write.get("ttl_ms", 0) // 1000 // HOUR
+        if "add" in write:
+            self.state = Model(b"%d" % (int(old.value or 0) + write["add"]), old.hours or hours)
+        elif "put" in write:
+            self.state = Model(b64decode(write["put"]), old.hours if "keep_ttl" in write else hours)
+        else:
+            self.state = Model()
+        return int(self.state.value or 0)
+
+
+def test_any_order_at_the_node_matches_a_sequential_model() -> None:
+    async def check(seed: int) -> None:
+        draw, model = random.Random(seed), Model()
+        db, writes, tasks = Simulation(draw), model.draw_burst(draw), []
+        for write, _ in writes:
+            tasks.append(asyncio.ensure_future(write(db, "k")))
+            if draw.random() < 0.15:
+                await db.answer(draw.random())
+        while await db.answer(draw.random()):
+            pass
+        failed = [task.exception() is not None for task in tasks]
+        assert (db.state, failed) == (model, [not holds for _, holds in writes]), seed
+
+    async def main() -> None:
+        for seed in range(500):
+            await check(seed)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("kinds", "steps"),
+    [
+        (["add 0"], 1),
+        (["add 0", "add 1", "add 2"], 2),
+        (["overwrite"], 3),
+        (["keep_ttl"], 3),
+        (["overwrite", "add 0"], 5),
+        (["keep_ttl", "add 0"], 5),
+        (["add 1", "overwrite", "add 2", "keep_ttl"], 5),
+    ],
+)
+def test_a_backlog_without_conditions_takes_few_steps(kinds: list[str], steps: int) -> None:
+    async def main() -> None:
+        draw, model = random.Random(1), Model()
+        db = Simulation(draw)
+        writes = asyncio.gather(*(model.draw_write(draw, k)[0](db, "k") for k in 50 * kinds))
+        while await db.answer():
+            pass
+        await writes
+        assert (db.state, db.steps) == (model, steps)
+
+    asyncio.run(main())
+
+
+def test_superseded_writes_do_not_succeed_without_their_replacement() -> None:
+    async def main() -> None:
+        db = Simulation(random.Random(1))
+        first, *superseded, last = (asyncio.ensure_future(db.put("k", b"1")) for _ in range(5))
+        await db.answer()
+        await db.answer()
+        last.cancel()
+        await asyncio.wait(superseded)
+        assert first.result()
+        assert {type(each.exception()) for each in superseded} == {flotilla.OutcomeUnknown}
+
+    asyncio.run(main())
+
+
+def test_an_addition_never_meets_a_value_that_was_replaced_before_it(db: Client) -> None:
+    with db.batch() as batch:
+        for _ in range(10):
+            batch.put("k", "text")
+            batch.put("k", "1")
+            batch.add("k", 1)
+    assert db.get("k") == b"2"
+
+
+def test_an_increment_gets_its_sum_although_a_put_replaces_it() -> None:
+    async def main() -> None:
+        db = Simulation(random.Random(1))
+        pairs = [(db.put("k", b"%d0" % i), db.add("k", 1, observed=True)) for i in range(20)]
+        results = asyncio.gather(*(call for pair in pairs for call in pair))
+        while await db.answer():
+            pass
+        assert (await results)[1::2] == [10 * i + 1 for i in range(20)]
+
+    asyncio.run(main())
+
+
+def test_the_writes_of_a_batch_match_a_sequential_model(db: Client) -> None:
     draw, models = random.Random(1), {f"k{i}": Model() for i in range(40)}
     for _ in range(3):
         with contextlib.suppress(flotilla.BatchFailed), db.batch() as batch:
             results = [
                 (write(batch, key), holds)
                 for key, model in models.items()
-                for write, holds in model.draw_five_steps(draw)
+                for write, holds in model.draw_burst(draw)
             ]
         for result, holds in results:
             assert isinstance(result.error, type(None) if holds else flotilla.ConditionFailed)
         assert {key: Model.of(db.get_row(key)) for key in models} == models
 
 
-def test_five_steps_of_tasks_match_a_sequential_model(gateway: Gateway) -> None:
+def test_the_writes_of_tasks_match_a_sequential_model(gateway: Gateway) -> None:
     async def check(db: AsyncClient, seed: int) -> None:
         draw, key, model = random.Random(seed), f"k{seed}", Model()
         for _ in range(3):
-            writes, tasks = model.draw_five_steps(draw), []
+            writes, tasks = model.draw_burst(draw), []
             for write, _ in writes:
                 tasks.append(asyncio.ensure_future(write(db, key)))
                 if draw.random() < 0.1:
@@ -128,70 +267,6 @@ def test_five_steps_of_tasks_match_a_sequential_model(gateway: Gateway) -> None:
         await asyncio.gather(*(check(db, seed) for seed in range(40)))
 
     run(test, gateway.node)
-
-
-@pytest.mark.parametrize(("kind", "unsent"), [("add", 0), ("put", 1)])
-def test_of_a_hot_keys_writes_only_the_last_put_waits(
-    gateway: Gateway, kind: str, unsent: int
-) -> None:
-    async def test(db: AsyncClient) -> None:
-        calls = (db.add("stuck", 1) if kind == "add" else db.put("stuck", "") for _ in range(50))
-        writes = asyncio.gather(*calls)
-        await until(lambda: gateway.keys_in().count(b"stuck") >= 50 - unsent)
-        await db.get("k")
-        assert gateway.keys_in().count(b"stuck") == 50 - unsent
-        gateway.unstuck.set()
-        await writes
-
-    run(test, gateway.address)
-
-
-WRITES: dict[str, Write] = {
-    "put": lambda db, key: db.put(key, "1"),
-    "add": lambda db, key: db.add(key, 1),
-    "add with ttl": lambda db, key: db.add(key, 1, ttl=HOUR),
-    "keep_ttl": lambda db, key: db.put(key, "1", keep_ttl=True),
-    "conditional": lambda db, key: db.put(key, "1", if_exists=True),
-}
-
-
-@pytest.mark.parametrize("kinds", list(itertools.combinations(WRITES, 2)), ids=" and ".join)
-def test_the_writers_of_a_hot_key_do_not_take_turns(
-    gateway: Gateway, flotilla_db: Client, kinds: tuple[str, str]
-) -> None:
-    async def test(db: AsyncClient) -> None:
-        writes = asyncio.gather(*(WRITES[kind](db, "stuck") for kind in 8 * kinds))
-        await until(lambda: gateway.keys_in().count(b"stuck") == 16)
-        gateway.unstuck.set()
-        assert len(set(await writes)) == 16
-
-    flotilla_db.put("stuck", "0")
-    run(test, gateway.address)
-
-
-def test_a_sixth_step_makes_a_key_hot_until_it_is_idle(
-    gateway: Gateway, flotilla_db: Client
-) -> None:
-    def sent() -> int:
-        return gateway.keys_in().count(b"stuck")
-
-    async def test(db: AsyncClient) -> None:
-        def write() -> "asyncio.Future[int]":
-            return asyncio.ensure_future(db.put("stuck", "0", if_value="0"))
-
-        calls = [write() for _ in range(5)]
-        await until(lambda: sent() > 0)
-        await db.get("other")
-        assert sent() == 1
-        for _ in range(2):
-            calls.append(write())
-            await until(lambda: sent() == len(calls))
-        gateway.unstuck.set()
-        await asyncio.gather(*calls)
-        await asyncio.gather(*(db.put("stuck", str(i + 1), if_value=str(i)) for i in range(5)))
-
-    flotilla_db.put("stuck", "0")
-    run(test, gateway.address)
 
 
 @pytest.mark.parametrize("woken", [False, True])

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from helpers import Relay, in_child
 
-from flotilla import AsyncClient, Client, Transaction
+from flotilla import AsyncClient, Client, InvalidArgument, LockBusy, SessionEnded, Transaction
 from flotilla.testing import Node
 
 
@@ -20,7 +20,12 @@ def test_a_child_leaves_what_its_parent_has_opened_intact(flotilla_db: Client) -
     db = flotilla_db
 
     def child() -> None:
-        with db, session, lock, watch:
+        with pytest.raises(InvalidArgument, match="forked"), lock:
+            pass
+        with pytest.raises(SessionEnded, match="parent"):
+            lock.__exit__(None, None, None)
+        lock.release()
+        with db, session, watch:
             assert session.wait() and not lock.alive
             assert db.put("k", "child") == next(watch).events[0].version
 
@@ -30,6 +35,17 @@ def test_a_child_leaves_what_its_parent_has_opened_intact(flotilla_db: Client) -
         assert next(watch).events[0].value == b"child"
         db.put("k", "parent", session=session)
         db.transact(lock.check)
+
+
+def test_a_child_waits_for_a_lock_that_its_parent_holds(flotilla_db: Client) -> None:
+    def child() -> None:
+        with pytest.raises(LockBusy), lock:
+            pass
+
+    lock = flotilla_db.lock("lock", timeout=0)
+    in_child(child)
+    flotilla_db.transact(lock.check)
+    lock.release()
 
 
 def test_a_fork_among_busy_threads(flotilla_db: Client) -> None:

@@ -39,6 +39,7 @@ def never_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def prefer_first(db: Client | AsyncClient) -> None:
     db._transport.route.pool.targets()[0].failed = -2
+    db._transport.clusters.bound = True  # or a survey could find it slow
 
 
 async def in_time(call: Awaitable[object], seconds: float = DEADLINE) -> bool:

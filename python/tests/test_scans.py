@@ -1,6 +1,3 @@
-import subprocess
-import sys
-
 import pytest
 from helpers import Connect, Relay, eventually
 
@@ -52,30 +49,3 @@ def test_a_scan_continues_after_an_error(connect: Connect, relay: Relay) -> None
         next(scan)
     relay.reply = b""
     assert len(list(scan)) == 3
-
-
-def test_a_bound_outside_the_prefix_is_reported(
-    db: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    db.scan("o/", start="o/2", end="o0")
-    assert "outside" not in caplog.text
-    for _ in range(2):
-        db.delete_range("o/", start="2")
-        db.scan("o/", end="2")
-        db.watch("o/", start="2").close()
-        db.transact(lambda tx: tx.delete_range("o/", end="z"))
-    assert caplog.text.count("outside its prefix") == 4
-
-
-def test_warnings_need_no_logging_configuration() -> None:
-    program = "import flotilla; flotilla.Client().scan('o/', start='2')"  # sends nothing
-    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
-    assert b"outside its prefix" in ran.stderr
-
-
-def test_one_mistake_with_many_keys_does_not_flood_the_log(
-    db: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    for user in range(100):
-        db.scan(f"user/{user}/", end=b"\xff")
-    assert 1 <= caplog.text.count("outside its prefix") <= 10

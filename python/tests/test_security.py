@@ -18,7 +18,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def admin_files(certs: Path) -> dict[str, Path]:
-    names = {"ca_file": "ca.crt", "cert_file": "client.admin.crt", "key_file": "client.admin.key"}
+    names = {"ca_file": "ca.crt", "cert_file": "client.root.crt", "key_file": "client.root.key"}
     return {option: certs / name for option, name in names.items()}
 
 
@@ -40,7 +40,7 @@ def test_certificates_and_tokens(connect: Connect, cluster: Cluster) -> None:
 def test_a_refused_certificate_can_be_replaced(
     connect: Connect, cluster: Cluster, tmp_path: Path
 ) -> None:
-    for what in (["create-ca"], ["client", "admin"]):
+    for what in (["create-ca"], ["client", "root"]):
         subprocess.run([BIN / "flotilla", "cert", *what, "--certs", tmp_path], check=True)
     shutil.copy(cluster.dir / "certs/ca.crt", tmp_path)
     db = connect(cluster.api, **admin_files(tmp_path))
@@ -56,8 +56,7 @@ def test_an_endpoint_whose_handshake_fails_is_avoided(
 ) -> None:
     files = admin_files(cluster.dir / "certs")
     relay.reply = b"HTTP/1.1 400 No\r\n\r\n"
-    while relay.connections < 2:
-        connect([relay.address, *cluster.api], **files).put("k", "v")
+    connect([relay.address, *cluster.api], **files).put("k", "v")
     with pytest.raises(flotilla.Unavailable, match="no TLS"):
         connect(relay.address, **files).get("k")
     assert relay.connections < 10

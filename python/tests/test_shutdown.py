@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from helpers import WAIT_SECONDS, Connect, Relay, eventually
 
-from flotilla import AsyncClient, AsyncTransaction, Client, Error
+from flotilla import AsyncClient, AsyncTransaction, Client, Error, SessionEnded
 from flotilla._connection import Connection
 from flotilla.testing import Node
 
@@ -61,26 +61,22 @@ def test_a_failed_exit_keeps_the_blocks_exception(
     assert "the end of session" in caplog.text
 
 
-def test_a_lost_lock_is_reported(relay: Relay, caplog: pytest.LogCaptureFixture) -> None:
-    with Client(relay.address) as db, db.lock("lock", ttl=3) as lock:
+def test_a_block_fails_after_an_outage_of_a_whole_ttl(relay: Relay) -> None:
+    with Client(relay.address) as db, pytest.raises(SessionEnded), db.lock("lock", ttl=3) as lock:
         relay.reply = b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n"
         assert lock.wait(WAIT_SECONDS)
-    assert "another holder may have run" in caplog.text
 
 
 @pytest.mark.parametrize("expired", [False, True])
-def test_a_lock_that_outlasts_its_client_warns_after_its_ttl(
-    flotilla_node: Node,
-    flotilla_db: Client,
-    caplog: pytest.LogCaptureFixture,
-    expired: bool,
+def test_a_block_that_outlasts_its_client_fails_after_its_ttl(
+    flotilla_node: Node, flotilla_db: Client, expired: bool
 ) -> None:
     db = Client(flotilla_node.endpoint)
-    with db.lock("lock", ttl=3 if expired else 600):
+    outcome = pytest.raises(SessionEnded) if expired else contextlib.nullcontext()
+    with outcome, db.lock("lock", ttl=3 if expired else 600):
         db.close()
         if expired:
             flotilla_db.lock("lock", timeout=WAIT_SECONDS).release()
-    assert ("another holder may have run" in caplog.text) == expired
 
 
 def test_a_timeout_within_a_transaction_does_not_wait_for_a_frozen_node(relay: Relay) -> None:
@@ -134,7 +130,7 @@ def test_an_abandoned_watch_closes_its_connection(
     if waiting:
         assert db.watch("other").next(timeout=0.01) is None
     else:
-        for _ in db.watch("k", after=version - 1):
+        for _ in db.watch("k", after_version=version - 1):
             break
     eventually(lambda: opened[0].socket.fileno() < 0)
 
@@ -156,7 +152,7 @@ def test_an_exit_without_threads_does_not_wait_for_a_frozen_node(
 ) -> None:
     monkeypatch.setattr("flotilla._exit._EXIT_SECONDS", 0.05)
     with Client(relay.address, timeout=10 * WAIT_SECONDS) as db:
-        lock = db.lock("lock", session=db.session(600) if shared_session else None)
+        lock = db.lock("lock", session=db.session(600)) if shared_session else db.lock("lock")
         relay.freeze()
         monkeypatch.setattr(sys, "is_finalizing", lambda: True)
         (thread := threading.Thread(target=lock.release, daemon=True)).start()

@@ -1,4 +1,4 @@
-"""The endpoint moves to another cluster, whose clock has passed the first one's versions."""
+"""The endpoint moves to a successor, whose clock has passed the first one's versions."""
 
 import json
 import threading
@@ -22,19 +22,25 @@ def other() -> Iterator[str]:
         yield node.endpoint
 
 
+@pytest.fixture
+def relay(relay: Relay, other: str) -> Relay:
+    relay.name_successor(other)
+    return relay
+
+
 def test_watch_stays_in_its_cluster(connect: Connect, relay: Relay, other: str) -> None:
     db = connect(relay.address)
     with db.watch("k") as watch:
-        db.watch("k", after=watch.version, cluster=watch.cluster).close()
+        db.watch("k", after=watch.position).close()
         relay.move(other)
         connect(other).put("k", "new")
         with pytest.raises(flotilla.VersionTooOld):
             watch.next(WAIT_SECONDS)
     with pytest.raises(flotilla.VersionTooOld):
-        db.watch("k", after=watch.version)
+        db.watch("k", after_version=watch.version)
     with pytest.raises(flotilla.VersionTooOld):
-        connect(other).watch("k", after=watch.version, cluster=watch.cluster)
-    db.watch("k", after=db.put("k", "newer")).close()
+        connect(other).watch("k", after=watch.position)
+    db.watch("k", after_version=db.put("k", "newer")).close()
 
 
 def test_snapshot_stays_in_its_cluster(connect: Connect, relay: Relay, other: str) -> None:
@@ -154,7 +160,7 @@ def test_late_answer_of_the_old_cluster(
             released.set()
         assert late.result() == b"a"
     with pytest.raises(flotilla.VersionTooOld):
-        db.watch("k", after=lost)
+        db.watch("k", after_version=lost)
     assert db.get("site") == b"b"
 
 
@@ -181,10 +187,12 @@ def test_connection_that_has_only_been_rate_limited(
     relay: Relay, other: str, flotilla_db: flotilla.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flotilla_db.put("site", "a")
+    with flotilla_db.watch("k") as watch:
+        cluster = watch.position[:16].encode()
     body = b'{"error":{"code":"OVERLOADED","maybe_applied":false}}'
     replies = [
-        b"HTTP/1.1 429 No\r\nFlotilla-Cluster: a\r\nContent-Length: %d\r\n\r\n%s"
-        % (len(body), body)
+        b"HTTP/1.1 429 No\r\nFlotilla-Cluster: %s\r\nContent-Length: %d\r\n\r\n%s"
+        % (cluster, len(body), body)
     ]
     relay.on_request = lambda _: setattr(relay, "reply", replies.pop() if replies else b"")
     put = Pool.put
@@ -211,7 +219,7 @@ def test_retry_token_stays_in_its_cluster(
     error = {"code": "CONFLICT", "message": "", "maybe_applied": False, "retry_token": "old"}
     body = json.dumps({"error": error})
     with db.watch("k") as watch:
-        head = f"HTTP/1.1 409 Conflict\r\nFlotilla-Cluster: {watch.cluster}\r\n"
+        head = f"HTTP/1.1 409 Conflict\r\nFlotilla-Cluster: {watch.position[:16]}\r\n"
 
     def conflict(data: bytes) -> None:
         if b"/v1/commit" in data:

@@ -1,4 +1,5 @@
 import contextlib
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -105,7 +106,7 @@ def test_a_range_deletion_conflicts_with_a_new_key(db: Client) -> None:
 
     assert db.transact(clear) == 2
     with pytest.raises(flotilla.InvalidArgument, match="all_keys"):
-        db.transact(lambda tx: tx.delete_range(""))
+        db.transact(lambda tx: tx.delete_range())
     assert [row.key for row in db.scan()] == [b"k/after"]
 
 
@@ -147,17 +148,40 @@ def test_nested_calls_join_a_given_transaction_of_another_client(
     assert db.get("charged") == b"1"
 
 
-def test_a_transaction_inside_another_clients_is_reported(
-    flotilla_db: Client, flotilla_node: Node, caplog: pytest.LogCaptureFixture
+def test_a_transaction_inside_another_clients_is_refused(
+    flotilla_db: Client, flotilla_node: Node
 ) -> None:
+    def pay(_: object) -> None:
+        flotilla_db.transact(lambda tx: tx.add("paid", 1))
+
     with Client(flotilla_node.endpoint) as other:
-        other.transact(lambda _: flotilla_db.transact(lambda tx: tx.put("k", "")))
-    assert "commits alone" in caplog.text
+        with pytest.raises(flotilla.InvalidArgument, match="commit alone"):
+            other.transact(pay)
+        other.transact(flotilla.outside_transaction()(pay))
+        other.view(pay)
+    assert flotilla_db.get("paid") == b"2"
+
+
+def test_an_ended_transaction_refuses_writes(db: Client) -> None:
+    def refuse(tx: Transaction) -> None:
+        writes: list[Callable[[], object]] = [
+            lambda: tx.put("k", ""),
+            lambda: tx.delete("k"),
+            lambda: tx.add("k", 1),
+            lambda: tx.delete_range("k"),
+        ]
+        for write in writes:
+            with pytest.raises(flotilla.InvalidArgument, match="ended"):
+                write()
+
+    refuse(db.transact(lambda tx: tx))
+    db.transact(lambda _: refuse(db.transact(lambda nested: nested)))
+    assert db.get("k") is None
 
 
 def test_another_clients_call_in_the_same_thread_is_no_other_task(
     flotilla_db: Client, relay: Relay
 ) -> None:
-    with Client(relay.address, tasks_join=False) as app:
+    with Client(relay.address) as app:
         flotilla_db.transact(app.transactional(lambda _: app.transact(lambda tx: tx.put("k", ""))))
     assert flotilla_db.get("k") == b"" and not relay.connections
