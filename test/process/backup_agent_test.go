@@ -93,7 +93,13 @@ func (b *backedUp) stopAgent(a *process) {
 	}
 }
 
-// moment is what a scan of all keys returned, in the format of restore --out.
+// recordLines returns an export without its header and its checksum.
+func recordLines(export string) string {
+	_, rest, _ := strings.Cut(export, "\n")
+	return rest[:strings.LastIndexByte(strings.TrimSuffix(rest, "\n"), '\n')+1]
+}
+
+// moment is what a scan of all keys returned, as tsv.
 type moment struct {
 	at   client.Version
 	text string
@@ -124,11 +130,11 @@ func (b *backedUp) write(cl *client.Client, key, value string) moment {
 
 // restore returns an error if the command fails. It ends the test if the keys are wrong.
 func (b *backedUp) restore(m moment) error {
-	r := b.Flotilla("restore", "--at", fmt.Sprint(uint64(m.at)), "--out", "-")
+	r := b.Flotilla("restore", "--at", fmt.Sprint(uint64(m.at)), "--out", "-", "--format", "tsv")
 	if r.Code != 0 {
 		return fmt.Errorf("restore to %d: exit %d: %s", m.at, r.Code, r.Stderr)
 	}
-	if r.Stdout != m.text {
+	if recordLines(r.Stdout) != m.text {
 		b.T.Fatalf("the restore to %d has\n%s\nbut a read returned\n%s", m.at, r.Stdout, m.text)
 	}
 	return nil

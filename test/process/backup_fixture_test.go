@@ -88,11 +88,12 @@ func TestBackupsOfEachFormatAreReadable(t *testing.T) {
 	quick(t)
 	forEachBackupFixture(t, func(t *testing.T, dir string) {
 		before := strings.TrimSpace(textOf(t, filepath.Join(dir, "before")))
+		export := "restore --prefix app/ --format tsv --out -"
 		for line, want := range map[string]string{
-			"backup verify":                                "compared 1 base backup",
-			"backup history plain --keyspace orders":       `"coffee" at revision`,
-			"restore --prefix app/ --out -":                "app/empty\t\napp/name\tGrace\n",
-			"restore --prefix app/ --out - --at " + before: "app/empty\t\napp/gone\tsoon\napp/name\tAda\n",
+			"backup verify":                          "compared 1 base backup",
+			"backup history plain --keyspace orders": `"coffee" at revision`,
+			export:                                   "app/empty\t\napp/name\tGrace\n",
+			export + " --at " + before:               "app/empty\t\napp/gone\tsoon\napp/name\tAda\n",
 		} {
 			args := append(strings.Fields(line),
 				"--backup", filepath.Join(dir, "backup"), "--backup-key", filepath.Join(dir, "key"))

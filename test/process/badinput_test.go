@@ -64,7 +64,7 @@ func TestBadInputToTheCommandLine(t *testing.T) {
 		})
 	}
 	want := "kept\tvalue\n"
-	if r := c.Flotilla("kv", "export"); r.Stdout != want {
+	if r := c.Flotilla("kv", "scan"); r.Stdout != want {
 		t.Errorf("left behind:\n%swant:\n%s", r.Stdout, want)
 	}
 }
@@ -84,7 +84,7 @@ func TestKeysOfAnyBytesComeBackTheSame(t *testing.T) {
 	}
 	for _, format := range []string{"tsv", "jsonl"} {
 		before := c.Flotilla("kv", "export", "--format", format).Stdout
-		if strings.Count(before, "\n") != 3 {
+		if strings.Count(recordLines(before), "\n") != 3 {
 			t.Fatalf("%s: exported %q", format, before)
 		}
 		c.Flotilla("kv", "del", "--all")

@@ -44,7 +44,8 @@ func (r *restoreRig) correctClock() {
 func (r *restoreRig) expiresInHalfAnHour(got result) {
 	r.t.Helper()
 	var record struct{ Expires time.Time }
-	r.check(json.NewDecoder(strings.NewReader(got.Stdout)).Decode(&record))
+	lines := strings.TrimPrefix(got.Stdout, `{"flotilla_export":"begin"}`)
+	r.check(json.NewDecoder(strings.NewReader(lines)).Decode(&record))
 	if time.Until(record.Expires).Round(time.Hour/2) != time.Hour/2 {
 		r.t.Errorf("wrong expiry at %v: %s", time.Now(), got.Stdout)
 	}

@@ -441,7 +441,7 @@ func (d *drill) checkTheBackup() {
 	d.log.lateExpiry = true // the file shows an earlier moment
 	d.log.check("restore --out succeeded", func() (map[string]storedKey, error) {
 		data := map[string]storedKey{}
-		for line := range strings.Lines(textOf(d.t, native)) {
+		for line := range strings.Lines(recordLines(textOf(d.t, native))) {
 			var row struct{ Key, Value, Expires string }
 			if err := json.Unmarshal([]byte(line), &row); err != nil {
 				return nil, err

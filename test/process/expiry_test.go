@@ -55,20 +55,19 @@ func TestBackupsAndExportsKeepExpiries(t *testing.T) {
 	r.startAgent()
 	r.ok("kv cas log v --if-absent --ttl 3600")
 	r.awaitBackup(r.version("log"))
-	want := r.ok("kv export --format jsonl").Stdout
-	if strings.Count(want, `"expires"`) != 2 || strings.Count(want, "\n") != 3 {
+	want := r.ok("kv export").Stdout
+	if strings.Count(want, `"expires"`) != 2 || strings.Count(recordLines(want), "\n") != 3 {
 		t.Fatalf("the export is %s", want)
 	}
-	if got := r.ok("kv export", "2 keys with a TTL").Stdout; got != "plain\tv\n" {
-		t.Errorf("the tsv export is %q", got)
-	}
+	r.expect(1, "kv export --format tsv", "has a TTL")
+	r.expect(1, "restore --format tsv --out -", "has a TTL")
 	r.ok("kv get base -o json", `"expires"`)
 	file := filepath.Join(dir, "keys.jsonl")
-	r.ok("restore --format jsonl --out " + file)
+	r.ok("restore --out " + file)
 	next := startRestoreRig(t, dir)
 	for _, load := range []string{"restore", "kv import " + file, "kv import --bulk " + file} {
 		next.ok(load)
-		if got := next.ok("kv export --format jsonl").Stdout; got != want {
+		if got := next.ok("kv export").Stdout; got != want {
 			t.Errorf("after %s:\n%swant:\n%s", load, got, want)
 		}
 		next.ok("kv put base v") // the same value, without the expiry

@@ -56,11 +56,11 @@ func TestImportSurvivesAKillAndExportsTheSameBytes(t *testing.T) {
 		t.Fatalf("import: %v\n%s", err, talk.String())
 	}
 	c.AwaitHealthy(60 * time.Second)
-	out := c.Flotilla("kv", "export")
+	out := c.Flotilla("kv", "export", "--format", "tsv")
 	if out.Code != 0 {
 		t.Fatalf("export: exit %d\n%s", out.Code, out.Stderr)
 	}
-	if out.Stdout != in.String() {
+	if recordLines(out.Stdout) != in.String() {
 		t.Errorf("export differs: %d bytes instead of %d", len(out.Stdout), in.Len())
 	}
 	checkVersions(t, c, records)

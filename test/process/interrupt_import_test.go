@@ -20,7 +20,7 @@ func interruptBulkImport(t *testing.T) func(*testing.T) interruptTrial {
 		if err := os.WriteFile(file, []byte(input.String()), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		export := func() string { return c.Flotilla("kv", "export", "--prefix", prefix).Stdout }
+		export := func() string { return c.Flotilla("kv", "scan", "--prefix", prefix).Stdout }
 		return interruptTrial{
 			cluster: c, args: []string{"kv", "import", "--bulk", file},
 			unfinished: "interrupted bulk import of|bulk import of .* was interrupted",

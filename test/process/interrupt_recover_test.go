@@ -72,7 +72,7 @@ func (l lostMajority) prepare(t *testing.T, nodeFlags ...string) *recoverTrial {
 
 func (r *recoverTrial) checkData() error {
 	c := r.cluster
-	if got := c.Flotilla("kv", "export", "--timeout", "3s"); got.Code != 0 || got.Stdout != r.want {
+	if got := c.Flotilla("kv", "scan", "--timeout", "3s"); got.Code != 0 || got.Stdout != r.want {
 		return fmt.Errorf("the keys are %+v, want %q", got, r.want)
 	}
 	got := c.Flotilla("etcd", "export", "orders", filepath.Join(c.T.TempDir(), "db"), "--timeout", "3s")

@@ -169,7 +169,7 @@ func TestRollingBackAPrefixInPlace(t *testing.T) {
 	r.ok("restore --as old/ "+flags, "left out: 1 key")
 	r.holds("old/", "old/1=Ada old/2=Grace old/3=Edsger")
 	file := filepath.Join(r.dir, "users.jsonl")
-	r.ok("restore --as file/ --checksum --out " + file + " " + flags)
+	r.ok("restore --as file/ --out " + file + " " + flags)
 	r.ok("kv import --format jsonl " + file)
 	r.holds("file/", "file/1=Ada file/2=Grace file/3=Edsger")
 	r.check(session.End(t.Context()))
@@ -217,7 +217,7 @@ func TestLocksAfterRestoringInPlaceTwice(t *testing.T) {
 		}
 	}
 	<-owner.Done()
-	r.ok(fmt.Sprint("restore --prefix k --out - --at ", uint64(undo)), "k\tlater")
+	r.ok(fmt.Sprint("restore --prefix k --format tsv --out - --at ", uint64(undo)), "k\tlater")
 	if timelines, err := r.openBackup().Timelines(t.Context()); err != nil || len(timelines) != 1 {
 		t.Errorf("the restores broke the running backup: timelines %v, %v", timelines, err)
 	}

@@ -30,7 +30,7 @@ func TestRestoreRejectsBadFlagsFirst(t *testing.T) {
 		"--keyspace a --as B":                  "invalid keyspace name",
 		"--out f --replace":                    "--replace is for a restore into a cluster",
 		"--out f --format csv":                 "tsv and jsonl",
-		"--checksum":                           "add --out",
+		"--format tsv":                         "add --out",
 		"--keyspace a --out f --format tsv":    "etcd snapshot",
 		"--prefix a --skip-rules":              "for a full restore",
 		"--prefix a --skip-backup-check":       "for a full restore",

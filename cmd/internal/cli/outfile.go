@@ -11,22 +11,26 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/atomicfile"
 )
 
-// OutFile writes to a temporary file and replaces its target only when the output is complete. A
-// target that is not a regular file, such as a pipe or /dev/stdout, is written directly.
+// OutFile writes to a temporary file and replaces its target only when the output is complete.
+// Only the file's owner may read it, because it holds the cluster's data. A target that is not a
+// regular file, such as a pipe or /dev/stdout, is written directly.
 type OutFile struct {
 	io.Writer
 	file   *os.File // nil when writing to stdout
 	target string   // path to replace; "" when writing directly
-	// copy into the target, because a rename would change its owner or permissions
+	// copy into the target, because a rename would change its owner
 	copyInPlace bool
 }
 
-const maxLinks = 40 // the kernel's limit
+const (
+	maxLinks = 40 // the kernel's limit
+	private  = 0o600
+)
 
 // CreateFile opens a path for writing. "" and "-" mean stdout.
 func (a *App) CreateFile(path string) (*OutFile, error) {
 	if path == "" || path == "-" {
-		return &OutFile{Writer: a.Stdout}, nil
+		return direct(a.Stdout), nil
 	}
 	info, err := os.Stat(path)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -36,7 +40,7 @@ func (a *App) CreateFile(path string) (*OutFile, error) {
 		// The path is the file that stdout already points to, as with --out /dev/stdout. Write to
 		// it directly, because the shell has it open and would not see a replacement.
 		if now, err := own.Stat(); err == nil && os.SameFile(now, info) {
-			return &OutFile{Writer: own}, nil
+			return direct(own), nil
 		}
 	}
 	target, err := followLinks(path)
@@ -58,6 +62,16 @@ func (a *App) CreateFile(path string) (*OutFile, error) {
 	return createBeside(target, info)
 }
 
+// direct writes to stdout. If that is an empty file, the shell has created it for this output.
+func direct(stdout io.Writer) *OutFile {
+	if f, ok := stdout.(*os.File); ok {
+		if info, err := f.Stat(); err == nil && info.Mode().IsRegular() && info.Size() == 0 {
+			_ = f.Chmod(private) // fails if another user has opened the file for this process
+		}
+	}
+	return &OutFile{Writer: stdout}
+}
+
 // followLinks follows symbolic links and returns the final path, which need not exist. It returns
 // "" if the path refers to a file descriptor.
 func followLinks(path string) (string, error) {
@@ -77,39 +91,19 @@ func followLinks(path string) (string, error) {
 	return "", fmt.Errorf("%s: too many symbolic links", path)
 }
 
-// createBeside creates the temporary file that will replace target, with the old file's
-// permissions.
+// createBeside creates the temporary file that will replace target, with the old file's owner.
 func createBeside(target string, old os.FileInfo) (*OutFile, error) {
-	mode := os.FileMode(0o666)
-	if old != nil {
-		mode = old.Mode().Perm()
-	}
-	f, err := atomicfile.Create(filepath.Dir(target), target, mode)
+	f, err := atomicfile.Create(filepath.Dir(target), target, private)
 	if old != nil && errors.Is(err, os.ErrPermission) {
 		// The file is writable but its directory is not, so move will copy the data.
-		f, err = atomicfile.Create(os.TempDir(), target, mode)
+		f, err = atomicfile.Create(os.TempDir(), target, private)
 	}
 	if err != nil {
 		return nil, err
 	}
 	o := &OutFile{Writer: f, file: f, target: target}
-	// Chmod restores any permission bits that the umask cleared.
-	o.copyInPlace = old != nil && (!copyOwner(f, old) || f.Chmod(mode) != nil)
+	o.copyInPlace = old != nil && !copyOwner(f, old)
 	return o, nil
-}
-
-// TrimFinalNewline removes the file's last newline. It is for exports in which every value ends
-// with a carriage return, which would otherwise be mistaken for text with CRLF line endings. If the
-// target is written directly, TrimFinalNewline does nothing, since more output may follow.
-func (o *OutFile) TrimFinalNewline() error {
-	if o.target == "" {
-		return nil
-	}
-	size, err := o.file.Seek(0, io.SeekCurrent)
-	if err != nil {
-		return err
-	}
-	return o.file.Truncate(size - 1)
 }
 
 // Finish moves the temporary file into place. If failed is not nil, it removes the file instead.
@@ -142,7 +136,13 @@ func copyOver(from, to string) error {
 		return err
 	}
 	defer in.Close() //nolint:errcheck // read-only
-	out, err := os.OpenFile(to, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o666)
+	// Only its owner can make the file private. They may share it with a group, but not with all.
+	if err := os.Chmod(to, private); err != nil {
+		if info, unknown := os.Stat(to); unknown == nil && info.Mode()&0o004 != 0 {
+			return fmt.Errorf("every user can read the file, so choose another: %w", err)
+		}
+	}
+	out, err := os.OpenFile(to, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, private)
 	if err != nil {
 		return err
 	}

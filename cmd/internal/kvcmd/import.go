@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // An import suggests --bulk after longImport records, which take several seconds. The check whether
@@ -35,6 +36,7 @@ type importer struct {
 	began   time.Time
 	status  *cli.Progress
 	limiter *importLimiter
+	waiters int64 // records that next has skipped
 
 	suggestAt int64 // the record at which to suggest --bulk; 0 for never
 	checkBulk func(ctx context.Context, c *client.Client, timeout time.Duration) error
@@ -71,15 +73,16 @@ prints the records instead of writing them, showing tabs in the data as ␉ and 
   jsonl  {"key":"…","value":"…"}, or key_b64 and value_b64 for binary data; a key with
          "expires":"2030-01-31T12:00:00Z" expires at that time
 
-Output of kv export is recognized by its sorted keys and read byte for byte. If such a file also
-looks like spreadsheet output or like text that is not UTF-8, nothing is written until you choose
-with a flag. Scripts should always specify the format:
---format tsv keeps every byte, including a trailing carriage return.
+An export names its own format, and must match its checksum, even if it was saved again with CRLF
+or a byte-order mark. It is verified before the first write; a long pipe is copied to $TMPDIR for
+that. An empty input is refused like a truncated export.
 
-Truncated exports are rejected. An export made with --checksum must match its checksum. Any other
-file with sorted keys should end with a newline. If it does not, it is rejected when its size is a
-multiple of 4 KiB, as after a full disk, and otherwise imported with a warning. Files are verified
-before the first write; a long pipe is verified as it is read.
+Other tsv files with sorted keys are read byte for byte. If such a file also looks like spreadsheet
+output or like text that is not UTF-8, nothing is written until you choose with a flag. Scripts
+should specify the format: --format tsv keeps every byte, including a trailing carriage return.
+
+An import never creates, overwrites or frees a lock. It skips the keys of a lock's holders and
+waiters, and fails at any other key that a lock owns.
 
 Each write is applied once, even if it is retried. If a later line is malformed, the import stops
 after writing all earlier lines. If a write fails, the error gives the --skip-lines value with
@@ -106,7 +109,7 @@ func importCommand(a *cli.App) *cobra.Command {
 		Example: `  flotilla kv import users.tsv
   flotilla kv import prices.csv --header --dry-run
   flotilla kv import --bulk large.jsonl
-  flotilla kv export --format jsonl | flotilla --endpoints other:7001 kv import --format jsonl`,
+  flotilla kv export | flotilla --endpoints other:7001 kv import`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if im.abandon {
@@ -145,6 +148,7 @@ func importCommand(a *cli.App) *cobra.Command {
 			if err := im.open(ctx, in); err != nil {
 				return err
 			}
+			defer im.rows.Close() //nolint:errcheck // only temporary files are released
 			if im.dry {
 				return im.dryRun()
 			}
@@ -174,12 +178,24 @@ func (im *importer) addFlags(cmd *cobra.Command) {
 	flags.Bool("trim", false, "remove spaces around csv fields")
 	flags.Bool("exact", false, "read the file byte for byte as kv export output; --exact=false reads it as ordinary text")
 	flags.BoolVar(&im.dry, "dry-run", false, "print the records in the format of kv scan, and write nothing")
-	flags.BoolVar(&im.options.NoVerify, "no-verify", false, "accept a file that seems truncated or does not match its checksum")
+	flags.BoolVar(&im.options.NoVerify, "no-verify", false, "accept a file that is empty, seems truncated or does not match its checksum")
 	flags.IntVar(&im.window, "window", 0, "maximum number of writes in flight, fewer for large values (default: 256 to 8192, as the latency requires)")
 	flags.Int64Var(&im.options.Skip, "skip-lines", 0, "number of lines to skip at the start")
 	flags.BoolVar(&im.bulk, "bulk", false, "check and sort the whole input, then write it in large pages (for administrators)")
 	flags.BoolVar(&im.abandon, "abandon", false, "give up all interrupted bulk imports, and keep their data as it is")
 	cmd.MarkFlagsMutuallyExclusive("abandon", "dry-run")
+}
+
+// next returns the next record to write. It skips the keys of locks' waiters, which scans and older
+// exports may have: without its session, such a key would hold the lock forever.
+func (im *importer) next() (kvfile.Row, error) {
+	for {
+		r, err := im.rows.Next()
+		if err != nil || !kv.IsWaiterKey(r.Key) {
+			return r, err
+		}
+		im.waiters++
+	}
 }
 
 // run passes the records to the writers and reports the result.
@@ -198,7 +214,7 @@ func (im *importer) feed(
 	ctx context.Context, c *client.Client, writers *importWriters,
 ) (number int64, err error) {
 	for records := int64(1); ; records++ {
-		r, err := im.rows.Next()
+		r, err := im.next()
 		if errors.Is(err, io.EOF) {
 			return im.rows.Line, nil
 		}
@@ -280,10 +296,10 @@ func (im *importer) rateText(records, size int64) string {
 		records, float64(size)/1e6, seconds, float64(records)/seconds, float64(size)/1e6/seconds)
 }
 
-// resumeAdvice explains how to resume. An oversized record must be skipped, since it would fail
-// again.
+// resumeAdvice explains how to resume. A record that is oversized or belongs to a lock must be
+// skipped, since it would fail again.
 func (im *importer) resumeAdvice(failed error, line, end int64) string {
-	if !errors.Is(failed, client.ErrTooLarge) {
+	if !errors.Is(failed, client.ErrTooLarge) && !errors.Is(failed, client.ErrInvalid) {
 		return "continue with " + im.rows.ResumeFlags(line-1)
 	}
 	if !im.rows.CanResume() {
@@ -347,6 +363,9 @@ func (im *importer) printNotes() {
 	if text := im.rows.PossibleHeader(); text != "" && !im.app.IsJSON() {
 		im.app.Logf("note   the first record is %s; if it is a header, add --header", text)
 	}
+	if im.waiters > 0 {
+		im.app.Logf("note   skipped %s of holders or waiters of locks", humanize.Plural(im.waiters, "key"))
+	}
 	for _, text := range im.rows.Notes() {
 		im.app.Logf("note   %s", text)
 	}
@@ -361,7 +380,7 @@ func (im *importer) dryRun() error {
 	w := bufio.NewWriterSize(im.app.Stdout, cli.OutputBuffer)
 	records, size := int64(0), int64(0)
 	for {
-		r, err := im.rows.Next()
+		r, err := im.next()
 		if errors.Is(err, io.EOF) {
 			break
 		}

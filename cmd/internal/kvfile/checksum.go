@@ -3,21 +3,23 @@ package kvfile
 import (
 	"bytes"
 	"fmt"
+	"io"
+	"strings"
+
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
-// framing holds the marker lines of an export. With --checksum, kv export writes a header before
-// the records and a trailer after them. The header tells the import to expect a trailer, so
-// truncation at any byte is detected. The trailer holds the record count and the SHA-256 of the
-// record lines. Neither line is a valid record, so data cannot be mistaken for a marker, and older
-// releases reject the file.
-//
-// Framing is off by default because scripts rely on one line per record.
+// framing holds the marker lines of an export, which has a header before the records and a trailer
+// after them. The header tells the import to expect a trailer, so truncation at any byte is
+// detected. The trailer holds the record count and the SHA-256 of the record lines. Neither line is
+// a valid record, so data cannot be mistaken for a marker.
 type framing struct {
 	format  string
 	Header  string // without the newline
 	trailer string // the text before the number of records
 	layout  string // format string for the rest of the trailer
-	Failure string // last line of a failed export, with or without --checksum
+	Failure string // last line of a failed export
 }
 
 // FramingFor returns the framing for the format "tsv" or "jsonl".
@@ -40,20 +42,34 @@ func FramingFor(format string) framing {
 	}
 }
 
-// detectFraming returns the framing whose header is the first line of head.
-func detectFraming(head []byte) (f framing, ok bool) {
-	first, _, _ := bytes.Cut(head, []byte{'\n'})
-	for _, format := range []string{"tsv", "jsonl"} {
-		if f := FramingFor(format); f.isHeader(first) {
+var framings = []framing{FramingFor("tsv"), FramingFor("jsonl")}
+
+// withoutMark drops a byte-order mark, and decodes the UTF-16 that it may announce. Editors and
+// PowerShell save an export in these ways.
+func withoutMark(in io.Reader) io.Reader {
+	return transform.NewReader(in, unicode.BOMOverride(transform.Nop))
+}
+
+// headerBytes is enough for a header in UTF-16, with its line ending.
+const headerBytes = 128
+
+// detectFraming returns the framing whose header is the first line of head. If head is the whole
+// input, it also accepts a header that is cut off, at any byte.
+func detectFraming(head []byte, whole bool) (f framing, ok bool) {
+	text, _ := io.ReadAll(withoutMark(bytes.NewReader(head[:min(len(head), headerBytes)])))
+	first, _, ended := bytes.Cut(text, []byte{'\n'})
+	for _, f := range framings {
+		if f.isHeader(first) || whole && !ended && strings.HasPrefix(f.Header, string(first)) {
 			return f, true
 		}
 	}
 	return framing{}, false
 }
 
-// isHeader reports whether line is the header. It also accepts CRLF, so that a file with converted
-// line endings fails its checksum instead of being imported as ordinary text.
+// isHeader reports whether line is the header. It accepts what an editor adds: a carriage return,
+// and a byte-order mark, which is inside the input if several files were concatenated.
 func (f framing) isHeader(line []byte) bool {
+	line = bytes.TrimPrefix(line, []byte(byteOrderMark))
 	return string(bytes.TrimSuffix(line, []byte{'\r'})) == f.Header
 }
 

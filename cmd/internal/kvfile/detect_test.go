@@ -38,13 +38,10 @@ func readBack(file []byte, whole bool, r Options) (all []client.KeyValue, f form
 	}
 }
 
-// file writes rows as kv export does.
+// file writes rows without the header and the checksum of an export.
 func file(t rapid.TB, format string, rows []client.KeyValue) []byte {
 	var out bytes.Buffer
-	write, err := WriterFor(format)
-	if err != nil {
-		t.Fatal(err)
-	}
+	write := map[string]RowWriter{"tsv": WriteTSV, "jsonl": WriteJSON}[format]
 	w := bufio.NewWriterSize(&out, 16)
 	for _, r := range rows {
 		if err := write(w, r); err != nil {

@@ -4,6 +4,8 @@
 //
 // To avoid misreading a file, detection follows these rules:
 //
+//   - An export's header line determines its form (checksum.go). The other rules are for files
+//     without one, which include the exports of earlier releases.
 //   - Explicit options always override detection. With --format tsv or --exact, every byte between
 //     tabs and newlines is data, as in the first release.
 //   - A file is treated as kv export output if it parses as such and either has ascending keys or

@@ -29,18 +29,6 @@ import (
 // RowWriter writes one row.
 type RowWriter func(w *bufio.Writer, row client.KeyValue) error
 
-// WriterFor returns the writer for an export format.
-func WriterFor(name string) (RowWriter, error) {
-	switch name {
-	case "tsv":
-		return WriteTSV, nil
-	case "jsonl":
-		return WriteJSON, nil
-	default:
-		return nil, cli.Usagef("--format %q: the supported formats are tsv and jsonl", name)
-	}
-}
-
 // WriteTSV writes a row in the tsv format.
 func WriteTSV(w *bufio.Writer, row client.KeyValue) error {
 	writeEscaped(w, row.Key)

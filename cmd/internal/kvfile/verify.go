@@ -13,10 +13,11 @@ import (
 
 // Truncated exports are detected as follows:
 //
-//   - An export with a checksum must end with a matching trailer (see framing).
-//   - An export without one has ascending keys and ends every line with a newline. If such a file
-//     ends mid-line, it was probably truncated. Truncation between two lines leaves a valid,
-//     shorter export and cannot be detected.
+//   - An export must begin with a header and end with a matching trailer (see framing). An empty
+//     input counts as one that was cut off before its first byte.
+//   - Exports of earlier releases may have neither. They have ascending keys and end every line
+//     with a newline. If such a file ends mid-line, it was probably truncated. Truncation between
+//     two lines leaves a valid, shorter file and cannot be detected.
 //
 // Users and scripts also write sorted files without a final newline, so such a file is accepted
 // with a warning unless it ends exactly at a block boundary.
@@ -117,19 +118,35 @@ type checksumChecker struct {
 	lenient bool      // --no-verify
 	sum     hash.Hash // nil outside an export
 	records int64
+	crlf    bool // the header ends with CRLF
+	buffer  []byte
 }
 
-func (c *checksumChecker) check(number int64, line []byte) (out []byte, err error) {
+// restoreEnding undoes a conversion to CRLF. A tsv value may end with a carriage return, so there
+// the header shows whether one was added. The checksum fails if that guess is wrong.
+func (c *checksumChecker) restoreEnding(line []byte) []byte {
+	text, found := bytes.CutSuffix(line, []byte("\r\n"))
+	if !found || c.format == "tsv" && !c.crlf && bytes.IndexByte(text, '\t') >= 0 {
+		return line
+	}
+	c.buffer = append(append(c.buffer[:0], text...), '\n')
+	return c.buffer
+}
+
+func (c *checksumChecker) check(number int64, saved []byte) (out []byte, err error) {
+	line := c.restoreEnding(saved)
 	text, terminated := bytes.CutSuffix(line, []byte{'\n'})
 	out = []byte{'\n'}
 	switch {
-	case !terminated && !c.isTrailer(text), string(text) == c.Failure:
+	case string(text) == c.Failure:
+		err = verifyErrorf("line %d is a marker showing that the export failed, so data is missing: export again, or use --no-verify to import the rest", number)
+	case !terminated && !c.isTrailer(text):
 		out, err = nil, truncatedAt(number-1)
 	case c.isHeader(text):
 		if c.sum != nil {
 			err = truncatedAt(number - 1)
 		}
-		c.sum, c.records = sha256.New(), 0
+		c.sum, c.records, c.crlf = sha256.New(), 0, len(saved) > len(line)
 	case c.sum == nil && !blank(text):
 		out, err = line, verifyErrorf("line %d follows the export's checksum: remove it, or use --no-verify to import it too", number)
 	case c.sum == nil:
@@ -138,6 +155,7 @@ func (c *checksumChecker) check(number int64, line []byte) (out []byte, err erro
 		c.records++
 		out = line
 	default:
+		text = bytes.TrimSuffix(text, []byte{'\r'})
 		if want := c.TrailerFor(c.records, c.sum.Sum(nil)); !terminated && len(text) < len(want) {
 			err = truncatedAt(number - 1)
 		} else if string(text) != want {
@@ -152,7 +170,11 @@ func (c *checksumChecker) check(number int64, line []byte) (out []byte, err erro
 }
 
 func (c *checksumChecker) end(lines int64) error {
-	if c.sum != nil && !c.lenient {
+	switch {
+	case c.lenient:
+	case lines == 0:
+		return verifyErrorf("the input is empty, as after a failed export or copy: repeat that, or use --no-verify if it has no records")
+	case c.sum != nil:
 		return truncatedAt(lines)
 	}
 	return nil
@@ -182,8 +204,11 @@ func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
 	if c.json {
 		format, parse = "jsonl", parseJSON
 	}
-	if string(text) == FramingFor(format).Failure {
+	switch frame := FramingFor(format); {
+	case string(text) == frame.Failure:
 		return nil, verifyErrorf("line %d is a marker showing that the export failed, so data is missing: export again, or remove that line to import the rest", number)
+	case frame.isTrailer(text):
+		return nil, verifyErrorf("line %d is the checksum of an export whose beginning is missing: copy or export it again, or remove that line to import the rest", number)
 	}
 	c.size += int64(len(line))
 	c.plain = c.plain || !bytes.HasSuffix(text, []byte{'\r'})
@@ -197,14 +222,11 @@ func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
 	case terminated:
 		c.lastKey = append(c.lastKey[:0], key...)
 	case !c.plain:
-		// every line ends with CR, so kv export omits the final newline; see
-		// OutFile.TrimFinalNewline
+		// every line ends with CR, so the export omitted the final newline to differ from CRLF
 	case !c.json && (c.strict || number > 1 && c.size%blockBytes == 0):
 		return nil, verifyErrorf("line %d has no newline at its end, so the file seems to be a truncated export: copy or export it again; if it is complete, add the newline or use --no-verify", number)
-	case c.json: // the closing brace shows that the value is complete
-		c.warning = fmt.Sprintf("line %d has no newline at its end: if kv export wrote the file, it is truncated and later records are missing", number)
 	default:
-		c.warning = fmt.Sprintf("line %d has no newline at its end: if kv export wrote the file, it is truncated, the value of that line may be incomplete and later records are missing", number)
+		c.warning = fmt.Sprintf("line %d has no newline at its end: if the file was truncated, that line may be incomplete and later records are missing", number)
 	}
 	return line, nil
 }

@@ -18,6 +18,75 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
+// recordLines returns an export without its header and its checksum.
+func recordLines(export string) string {
+	_, rest, _ := strings.Cut(export, "\n")
+	return rest[:strings.LastIndexByte(strings.TrimSuffix(rest, "\n"), '\n')+1]
+}
+
+// exported returns the records of a tsv export.
+func (s *shell) exported(args ...string) string {
+	s.t.Helper()
+	return recordLines(s.want(cli.ExitOK, "", append([]string{"kv", "export", "--format=tsv"}, args...)...))
+}
+
+func TestAnExportHoldsKeysWithATTLOrFails(t *testing.T) {
+	t.Parallel()
+	s, _ := newShell(t)
+	s.want(cli.ExitOK, "", "kv", "put", "a", "v")
+	s.want(cli.ExitOK, "", "kv", "put", "coupon", "v", "--ttl", "365d")
+	all := s.want(cli.ExitOK, "", "kv", "export")
+	other, _ := newShell(t)
+	other.want(cli.ExitOK, all, "kv", "import", "--format", "tsv") // the header overrides the flag
+	if got := other.want(cli.ExitOK, "", "kv", "export"); got != all || !strings.Contains(got, "expires") {
+		t.Errorf("%s became %s", all, got)
+	}
+	dir := t.TempDir()
+	for _, flag := range []string{"--format=tsv", "--out=" + filepath.Join(dir, "all.TSV")} {
+		code, out, errOut := s.run("", "kv", "export", flag)
+		if code != cli.ExitError || !strings.Contains(errOut, `"coupon" has a TTL`) {
+			t.Errorf("%s: exit %d: %s", flag, code, errOut)
+		}
+		other.want(cli.ExitError, out, "kv", "import")
+	}
+	if left, err := os.ReadDir(dir); err != nil || len(left) != 0 {
+		t.Errorf("left behind: %v, %v", left, err)
+	}
+}
+
+func TestExportsArePrivate(t *testing.T) {
+	t.Parallel()
+	s, _ := newShell(t)
+	want := s.want(cli.ExitOK, "", "kv", "export")
+	for _, how := range []string{"new", "replaced", "redirected"} {
+		path := filepath.Join(t.TempDir(), "all")
+		args, stdout := []string{"--endpoints", s.endpoints, "kv", "export", "--out", path}, io.Discard
+		if how != "new" {
+			f, err := os.Create(path)
+			if err != nil || f.Chmod(0o644) != nil {
+				t.Fatal("cannot create the file: ", err)
+			}
+			defer f.Close()
+			if how == "redirected" {
+				args, stdout = args[:4], f
+			}
+		}
+		if code := Run(t.Context(), args, strings.NewReader(""), stdout, io.Discard); code != cli.ExitOK {
+			t.Errorf("%s: exit %d", how, code)
+		}
+		onlyFile(t, path, want, 0o600)
+	}
+}
+
+func TestAnImportSkipsTheWaitersOfLocks(t *testing.T) {
+	t.Parallel()
+	s, _ := newShell(t)
+	s.want(cli.ExitOK, "a\t1\njob/line/0000000000000000042/00000000000000ab-ABCDEFGH\tme\n", "kv", "import")
+	if got := s.want(cli.ExitOK, "", "kv", "scan"); got != "a\t1\n" {
+		t.Errorf("imported %q", got)
+	}
+}
+
 func TestExportOmitsSessionKeys(t *testing.T) {
 	t.Parallel()
 	s, cluster := newShell(t)
@@ -40,8 +109,8 @@ func TestExportOmitsSessionKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	const want = "rewritten\tpermanent\n"
-	code, out, errOut := s.run("", "kv", "export")
-	if code != cli.ExitOK || out != want {
+	code, out, errOut := s.run("", "kv", "export", "--format", "tsv")
+	if code != cli.ExitOK || recordLines(out) != want {
 		t.Errorf("exit %d: %q\n%s", code, out, errOut)
 	}
 	// Keyspaces are mentioned even though none is listed, because the list lags behind a first put.
@@ -52,7 +121,7 @@ func TestExportOmitsSessionKeys(t *testing.T) {
 			t.Errorf("no note on %s:\n%s", omitted, errOut)
 		}
 	}
-	if out := s.want(cli.ExitOK, "", "kv", "export", "--session-keys"); out != "lock\tme\n"+want {
+	if out := s.exported("--session-keys"); out != "lock\tme\n"+want {
 		t.Errorf("--session-keys: %q", out)
 	}
 	// The session has ended by the time of the export, but still exists in the export's snapshot.
@@ -61,7 +130,7 @@ func TestExportOmitsSessionKeys(t *testing.T) {
 	}
 	s.want(cli.ExitOK, "", "kv", "del", "rewritten")
 	at := strconv.FormatUint(uint64(held), 10)
-	if out := s.want(cli.ExitOK, "", "kv", "export", "--at", at); out != want {
+	if out := s.exported("--at", at); out != want {
 		t.Errorf("--at: %q", out)
 	}
 }
@@ -112,7 +181,7 @@ func TestAFailedExportLeavesTheLastGoodOne(t *testing.T) {
 	onlyFile(t, path, "good", 0o640)
 	cluster.Fates(nil)
 	s.want(cli.ExitOK, "", "kv", "export", "--out", path)
-	onlyFile(t, path, "a\tv\nb\tv\nc\tv\n", 0o640)
+	onlyFile(t, path, s.want(cli.ExitOK, "", "kv", "export", "--format", "tsv"), 0o600)
 }
 
 func TestAnInterruptedExportLeavesNothingBehind(t *testing.T) {
@@ -146,6 +215,7 @@ func TestExportsGoThroughLinksAndIntoPipes(t *testing.T) {
 	t.Parallel()
 	s, _ := newShell(t)
 	s.want(cli.ExitOK, "", "kv", "put", "a", "v")
+	want := s.want(cli.ExitOK, "", "kv", "export")
 	dir, links := t.TempDir(), t.TempDir()
 	for _, link := range [][2]string{{"there", "old"}, {"dangling", "new"}} {
 		path, target := filepath.Join(links, link[0]), filepath.Join(dir, link[1])
@@ -158,7 +228,7 @@ func TestExportsGoThroughLinksAndIntoPipes(t *testing.T) {
 			t.Fatal(err)
 		}
 		s.want(cli.ExitOK, "", "kv", "export", "--out", path)
-		if got, err := os.ReadFile(target); err != nil || string(got) != "a\tv\n" {
+		if got, err := os.ReadFile(target); err != nil || string(got) != want {
 			t.Errorf("%s: %q, %v", link[0], got, err)
 		}
 		if info, err := os.Lstat(path); err != nil || info.Mode()&os.ModeSymlink == 0 {
@@ -179,7 +249,7 @@ func TestExportsGoThroughLinksAndIntoPipes(t *testing.T) {
 	}, strings.NewReader(""), file, io.Discard); code != cli.ExitOK {
 		t.Errorf("exit %d", code)
 	}
-	if got, err := os.ReadFile(file.Name()); err != nil || string(got) != "before\na\tv\n" {
+	if got, err := os.ReadFile(file.Name()); err != nil || string(got) != "before\n"+want {
 		t.Errorf("%q, %v", got, err)
 	}
 }

@@ -32,13 +32,13 @@ func tempFile(t *testing.T, text string) string {
 	return path
 }
 
-func TestAnExportWithAChecksumIsRefusedWhereverItIsCut(t *testing.T) {
+func TestAnExportIsRefusedWhereverItIsCut(t *testing.T) {
 	t.Parallel()
 	const want = "acct/ada=1000|acct/grace=25000|acct/zoe={7}"
 	for _, format := range []string{"tsv", "jsonl"} {
-		all := exportAccounts(t, "--checksum", "--format", format)
+		all := exportAccounts(t, "--format", format)
 		for _, args := range [][]string{nil, {"--format", format}} {
-			for n := 1; n < len(all)-1; n++ { // the trailer is complete without its newline
+			for n := range len(all) - 1 { // the trailer is complete without its newline
 				if code, got, errOut := dry(t, all[:n], args...); code != cli.ExitError || got != "" {
 					t.Errorf("%q %q: exit %d: %q\n%s", all[:n], args, code, got, errOut)
 				}
@@ -71,10 +71,10 @@ func TestAKeyThatLooksLikeATrailerIsARecord(t *testing.T) {
 		s.want(cli.ExitOK, "", "kv", "put", key, "")
 	}
 	want := f.Header + "=|" + trailer + "=|" + f.Failure + "="
-	for _, flag := range []string{"--checksum", "--checksum=false"} {
-		code, got, errOut := dry(t, s.want(cli.ExitOK, "", "kv", "export", flag))
-		if code != cli.ExitOK || got != want {
-			t.Errorf("%s: exit %d: %q\n%s", flag, code, got, errOut)
+	all := s.want(cli.ExitOK, "", "kv", "export", "--format", "tsv")
+	for _, file := range []string{all, recordLines(all)} {
+		if code, got, errOut := dry(t, file); code != cli.ExitOK || got != want {
+			t.Errorf("%q: exit %d: %q\n%s", file, code, got, errOut)
 		}
 	}
 }
@@ -82,7 +82,7 @@ func TestAKeyThatLooksLikeATrailerIsARecord(t *testing.T) {
 func TestAPlainExportCutWithinALineIsNeverImportedSilently(t *testing.T) {
 	t.Parallel()
 	for _, format := range []string{"tsv", "jsonl"} {
-		all := exportAccounts(t, "--format", format)
+		all := recordLines(exportAccounts(t, "--format", format))
 		for _, args := range [][]string{nil, {"--format", format}} {
 			for n := 1; n <= len(all); n++ {
 				code, _, errOut := dry(t, all[:n], args...)
@@ -178,13 +178,13 @@ func TestTheOutputOfAFailedExportIsRefused(t *testing.T) {
 	}
 }
 
-func TestAnExportWithAChecksumThatReachesNoNodeIsRefused(t *testing.T) {
+func TestAnExportThatReachesNoNodeIsRefused(t *testing.T) {
 	t.Parallel()
 	s, cluster := newShell(t)
 	cluster.Fates(func(int, *kv.Request) clienttest.Fate { return clienttest.Refuse })
 	closed := testport.Draw(t, 1)[0]
 	for _, args := range [][]string{nil, {"--endpoints", closed, "--timeout", "200ms"}} {
-		out := s.want(cli.ExitUnavailable, "", append([]string{"kv", "export", "--checksum"}, args...)...)
+		out := s.want(cli.ExitUnavailable, "", append([]string{"kv", "export"}, args...)...)
 		if code, _, errOut := dry(t, out); code != cli.ExitError {
 			t.Errorf("%q: %q imports with exit code %d: %s", args, out, code, errOut)
 		}

@@ -175,14 +175,14 @@ func TestImportExportRoundTrip(t *testing.T) {
 		}
 	}
 	s.want(cli.ExitOK, lines.String(), "kv", "import", "--format", "jsonl")
-	first := s.want(cli.ExitOK, "", "kv", "export", "--format", "jsonl")
-	if first != lines.String() {
+	first := s.want(cli.ExitOK, "", "kv", "export")
+	if recordLines(first) != lines.String() {
 		t.Fatal("jsonl: export differs from what was imported")
 	}
-	tsv := s.want(cli.ExitOK, "", "kv", "export")
+	tsv := s.want(cli.ExitOK, "", "kv", "export", "--format", "tsv")
 	other, _ := newShell(t)
 	other.want(cli.ExitOK, tsv, "kv", "import", "-")
-	if again := other.want(cli.ExitOK, "", "kv", "export"); again != tsv {
+	if again := other.want(cli.ExitOK, "", "kv", "export", "--format", "tsv"); again != tsv {
 		t.Error("tsv: export differs from what was imported")
 	}
 	if again := other.want(cli.ExitOK, "", "kv", "export", "--format", "jsonl"); again != first {
@@ -255,7 +255,7 @@ func TestFailedImportResumes(t *testing.T) {
 	}
 	cluster.Fates(nil)
 	s.want(cli.ExitOK, lines.String(), "kv", "import", "--skip-lines", fmt.Sprint(skip))
-	if out := s.want(cli.ExitOK, "", "kv", "export"); out != lines.String() {
+	if out := s.want(cli.ExitOK, "", "kv", "scan"); out != lines.String() {
 		t.Errorf("the keys differ after resuming at %d", skip)
 	}
 }
@@ -268,7 +268,7 @@ func TestImportLastLineWins(t *testing.T) {
 		fmt.Fprintf(&lines, "k%d\t%d\n", n%3, n)
 	}
 	s.want(cli.ExitOK, lines.String(), "kv", "import")
-	if out := s.want(cli.ExitOK, "", "kv", "export"); out != "k0\t297\nk1\t298\nk2\t299\n" {
+	if out := s.want(cli.ExitOK, "", "kv", "scan"); out != "k0\t297\nk1\t298\nk2\t299\n" {
 		t.Errorf("export: %q", out)
 	}
 }
