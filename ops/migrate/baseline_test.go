@@ -20,6 +20,7 @@ func testCheckKeepsAnEmptyKeyspace(t *testing.T, s *scenario) {
 	s.source.put("job", "", 0)
 	must(t, s.ended(s.start(cutover)))
 	s.target.del("job", "")
+	s.source.disarm()
 	s.source.churn(16)
 	before := s.status()
 	reuse := func(o *Options) { o.ReuseRevisions = true }
@@ -62,6 +63,7 @@ func testCheckSeesEveryChange(t *testing.T, parent *scenario) {
 		if must(t, s.ended(p)); p.result.UndecidedLeases != 2 {
 			t.Errorf("the check of an unused source returned %+v", p.result)
 		}
+		s.source.disarm()
 		change(s)
 		err := s.ended(s.start())
 		if wantError(t, err, want); !errors.Is(err, ErrSourceUsed) {

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
@@ -110,6 +111,10 @@ func (m *migrator) open(ctx context.Context, source *member, b *baseline) error 
 	if _, err := m.run(ctx, m.id.Record(record)); err != nil {
 		return err
 	}
+	defer m.unfence(ctx, source)
+	if err := m.fence(ctx, source); err != nil {
+		return err
+	}
 	if err := m.checkUnchanged(ctx, source, b); err != nil {
 		return err
 	}
@@ -118,7 +123,8 @@ func (m *migrator) open(ctx context.Context, source *member, b *baseline) error 
 	s, err := m.run(context.WithoutCancel(ctx), m.id.Leases(&metapb.MigrationLeases{
 		Granted: m.urgentLeases(leases), CutoverRevision: revision,
 	}))
-	if err != nil || s.Id != 0 {
+	refused := err == nil && s.Id != 0 || errors.Is(err, keyspace.ErrQuota)
+	if m.mayBeOpen = m.mayBeOpen || !refused; err != nil || refused {
 		return err
 	}
 	m.record, record.CutoverRevision = record, revision

@@ -14,10 +14,11 @@
 // state and uses one member of the source. After a failure, the next session starts at another
 // member exactly as a new process would.
 //
-// # The source is only read
+// # The source after the cutover
 //
-// Type member has every call to the source. Nothing can therefore stop a client from writing to the
-// source after the cutover. baseline.go detects such a client.
+// Type member has every call to the source, whose data it only reads. A cutover makes the source
+// refuse new data (fence.go). etcd still accepts deletions, renewals of leases and changes of
+// users, and baseline.go detects a client that makes them.
 //
 // # Rejected alternatives
 //

@@ -122,6 +122,13 @@ func (s *side) compact(revision int64) {
 	must(s.t, err)
 }
 
+// disarm makes a source accept writes again after a cutover.
+func (s *side) disarm() {
+	s.t.Helper()
+	_, err := s.Alarm(s.ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE})
+	must(s.t, err)
+}
+
 // all reads all keys at a revision, or at the current one if that is 0.
 func (s *side) all(revision int64) *pb.RangeResponse {
 	s.t.Helper()
@@ -206,7 +213,7 @@ func (p *proxy) forward(_ any, in grpc.ServerStream) error {
 		return err
 	}
 	switch method {
-	case "Range", "Watch", "LeaseLeases", "LeaseTimeToLive", "AuthStatus", "Authenticate":
+	case "Range", "Watch", "LeaseLeases", "LeaseTimeToLive", "AuthStatus", "Authenticate", "Alarm":
 	case "Txn":
 		r := &pb.TxnRequest{}
 		_ = proto.Unmarshal(request.ProtoReflect().GetUnknown(), r)

@@ -96,6 +96,7 @@ type migrator struct {
 	// started is set once the keyspace follows this process's ID, and opening once it may have
 	// stopped doing so because of this process's cutover.
 	started, opening bool
+	mayBeOpen        bool // like opening, but not set by an attempt that the keyspace has refused
 
 	// One goroutine at a time uses the remaining fields.
 	record      *metapb.MigrationRecord // as stored in the keyspace

@@ -29,6 +29,7 @@ func TestMigration(t *testing.T) {
 	for name, test := range map[string]func(*testing.T, *scenario){
 		"follows": testFollows, "history": testHistory, "leases": testLeases, "resumes": testResumes,
 		"compacted": testCompacted, "other-source": testOtherSource, "differences": testDifferences,
+		"fence": testFenceEndsWithAFailedAttempt,
 		"waits": testCutoverWaits, "abort": testAbort, "quota": testQuota, "large": testLargeRevisions,
 		"users": testUsers, "backup": testBackup, "emptied": testCheckKeepsAnEmptyKeyspace,
 		"changes": testCheckSeesEveryChange, "renewals": testCheckSeesRenewals,
@@ -102,6 +103,9 @@ func testFollows(t *testing.T, s *scenario) {
 	if must(t, s.ended(again)); again.result != (Result{Revision: last, Earlier: true}) {
 		t.Errorf("a later run returned %+v", again.result)
 	}
+	_, refused := s.source.Put(s.source.ctx, &pb.PutRequest{Key: []byte("forgotten")})
+	wantError(t, refused, "database space exceeded")
+	s.source.disarm()
 	s.source.put("forgotten", "", 0)
 	wantError(t, s.ended(s.start()), `the source has changed since the cutover, first the key "forgotten"`)
 }
@@ -289,6 +293,27 @@ func testDifferences(t *testing.T, s *scenario) {
 	wait.For(t, "the reload", func() bool { return p.progress.Load().Ready })
 	revision := s.source.put("version", "", 0)
 	wantError(t, s.ended(p), fmt.Sprintf("apply revision %d: ", revision))
+}
+
+// A change during the last attempt is copied, and the source accepts writes until the next one.
+func testFenceEndsWithAFailedAttempt(t *testing.T, s *scenario) {
+	s.source.put("early", "", 0)
+	var alarms atomic.Int64
+	editResponses(s.member, "Alarm", func(*pb.AlarmResponse) {
+		n := alarms.Add(1)
+		_, err := s.source.Put(s.source.ctx, &pb.PutRequest{Key: []byte("late")})
+		if armed := n%2 == 1; (err != nil) != armed {
+			t.Errorf("after change %d of the alarm, a put returned %v", n, err)
+		}
+		if n == 1 {
+			_, _ = s.source.DeleteRange(s.source.ctx, &pb.DeleteRangeRequest{Key: []byte("early")})
+		}
+	})
+	must(t, s.ended(s.start(cutover)))
+	s.wantEqual(0)
+	if got := s.target.all(0).Kvs; alarms.Load() != 3 || len(got) != 1 || string(got[0].Key) != "late" {
+		t.Errorf("after %d changes of the alarm, the keyspace has %v", alarms.Load(), got)
+	}
 }
 
 // The cutover starts over if the source changes during its last checks.

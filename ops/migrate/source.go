@@ -57,7 +57,7 @@ func ParseEndpoint(text string, config *tls.Config) (Endpoint, error) {
 	return Endpoint{Address: address, TLS: config}, nil
 }
 
-// member is a connection to one member of the source. None of its methods changes the source.
+// member is a connection to one member of the source. Only its method alarm changes the source.
 type member struct {
 	address string
 	conn    *grpc.ClientConn

@@ -173,7 +173,7 @@ func TestKubernetesMigratesAndSurvivesEachNodeFailure(t *testing.T) {
 		t.Fatalf("%s: %v\n%s", save, err, out)
 	}
 	old.kill(0)
-	runFlotilla(t, "etcd", "import", "default", file)
+	runFlotilla(t, "etcd", "import", "default", file, "--source-stopped")
 	a = startAPIServer(t, s)
 	after, version := a.list()
 	if len(before) != 100 || !reflect.DeepEqual(before, after) {

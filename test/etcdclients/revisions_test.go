@@ -39,7 +39,7 @@ func startFlotillaAt(t *testing.T, base int64) *store {
 	t.Helper()
 	s := startFlotilla(t)
 	if base != 0 {
-		runFlotilla(t, "etcd", "import", "default", emptySnapshot(t, base))
+		runFlotilla(t, "etcd", "import", "default", emptySnapshot(t, base), "--source-stopped")
 	}
 	return s
 }

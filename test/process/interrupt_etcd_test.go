@@ -26,7 +26,8 @@ func startKeyspaceCopies(t *testing.T) *keyspaceCopies {
 	k := &keyspaceCopies{cluster: newCluster(t, 1)}
 	k.conn = k.withEtcd()[0]
 	k.StartAll()
-	k.wantCode(0, "etcd", "import", "default", writeEtcdSnapshot(t, 60, 10_000)) // two pages
+	k.wantCode(0, "etcd", "import", "default", "--source-stopped",
+		writeEtcdSnapshot(t, 60, 10_000)) // two pages
 	role := &pb.AuthRoleAddRequest{Name: "reader"}
 	if _, err := pb.NewAuthClient(k.conn).RoleAdd(t.Context(), role); err != nil {
 		t.Fatal(err)
@@ -89,7 +90,7 @@ func interruptEtcdImport(t *testing.T) func(*testing.T) interruptTrial {
 	k, file := startKeyspaceCopies(t), t.TempDir()+"/snapshot.db"
 	k.wantCode(0, "etcd", "export", "default", file)
 	return func(t *testing.T) interruptTrial {
-		trial := k.trial(t, "/registry/pods/000000030", "import", file)
+		trial := k.trial(t, "/registry/pods/000000030", "import", file, "--source-stopped")
 		trial.unfinished, trial.refusal = "unfinished import", "already has keys"
 		return trial
 	}
@@ -106,6 +107,10 @@ func interruptMigration(t *testing.T) func(*testing.T) interruptTrial {
 				return
 			}
 			// Until the cutover, the source may change.
+			disarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE}
+			if _, err := pb.NewMaintenanceClient(k.conn).Alarm(t.Context(), disarm); err != nil {
+				t.Fatal(err)
+			}
 			put := &pb.PutRequest{Key: []byte(t.Name()), Lease: 7}
 			if _, err := pb.NewKVClient(k.conn).Put(t.Context(), put); err != nil {
 				t.Fatal(err)

@@ -17,8 +17,7 @@ import (
 
 // importFlags holds the flags of etcd import.
 type importFlags struct {
-	skipHash bool
-	bump     int64
+	skipHash, stopped bool
 }
 
 func importCommand(a *cli.App) *cobra.Command {
@@ -26,17 +25,17 @@ func importCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "import NAME FILE",
 		Short: "Load an etcd snapshot into a new keyspace",
-		Long: `Load a file written by "etcdctl snapshot save" into a new keyspace, so that clients can continue
-where they left off. To migrate Kubernetes, for example, stop it, take the snapshot, import it,
-and restart Kubernetes with new --etcd-servers. Keys keep their revisions, versions and leases.
-Older values are dropped, as in a compaction. If the name was used before, the keyspace's revision
-is at least two higher than its last one.
+		Long: `Load a file written by "etcdctl snapshot save" into a new keyspace. Keys keep their revisions,
+versions and leases. Older values are dropped, as in a compaction.
 
-After a full restore or a recovery of this cluster, every name counts as used before.
+Clients may have seen later revisions than the snapshot's, so the keyspace continues at a number
+derived from the clock. Watchers get a compaction error, and list their keys again.
 
-If clients kept writing after the snapshot was taken, they have seen later revisions. Use
---bump-revision with more than the number of those writes. The keyspace then continues above them,
-and watchers get a compaction error and list their keys again.
+If nothing was written after the snapshot, --source-stopped continues at its revision, and watchers
+resume where they left off. To migrate Kubernetes, for example, stop it, take the snapshot, import
+it, and restart Kubernetes with new --etcd-servers. If the name was used before, the revision is at
+least two higher than its last one. After a full restore or a recovery of this cluster, every name
+counts as used before.
 
 Users keep their passwords and roles, and authentication is enabled if it was in the snapshot. If
 the snapshot has no users or roles, the keyspace keeps its own.
@@ -46,26 +45,19 @@ has no checksum, and requires --skip-hash-check. A large snapshot is sorted in $
 
 The keyspace rejects clients until the import completes. If the import fails, run it again.`,
 		Example: `  etcdctl snapshot save old.db
-  flotilla etcd import kubernetes old.db
-  flotilla etcd import kubernetes last-night.db --bump-revision 1000000000`,
+  flotilla etcd import kubernetes old.db --source-stopped
+  flotilla etcd import kubernetes last-night.db`,
 		Args: cli.ExactArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := kv.CheckKeyspaceName(args[0]); err != nil {
 				return cli.Usagef("%v", err)
-			}
-			if f.bump < 0 || f.bump > keyspaces.MaxRevision {
-				return cli.Usagef("--bump-revision %d: give a number from 0 to %d", f.bump,
-					int64(keyspaces.MaxRevision))
 			}
 			return f.run(cmd.Context(), a, args[0], args[1])
 		},
 	}
 	fs := cmd.Flags()
 	fs.BoolVar(&f.skipHash, "skip-hash-check", false, "accept a file without a valid checksum, such as member/snap/db")
-	fs.Int64Var(&f.bump, "bump-revision", 0, "continue this many revisions after the snapshot's")
-	// etcdutl requires this flag with --bump-revision. An import always has its effect.
-	fs.Bool("mark-compacted", true, "")
-	fs.Lookup("mark-compacted").Hidden = true
+	fs.BoolVar(&f.stopped, "source-stopped", false, "nothing was written after the snapshot: continue at its revision")
 	return cmd
 }
 
@@ -100,11 +92,11 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 	if loading {
 		a.Logf("note  keyspace %s has an unfinished import or restore; starting over", name)
 	}
-	loaded, err := keyspaces.Load(ctx, c, source, keyspaces.Options{
-		Revision: max(contents.Revision, 1) + f.bump, KeepSettings: true,
-		Timeout:          max(a.Timeout, keyspaces.DefaultTimeout),
-		EndsWithDeletion: contents.EndsWithDeletion && f.bump == 0,
-	})
+	o := keyspaces.Options{KeepSettings: true, Timeout: max(a.Timeout, keyspaces.DefaultTimeout)}
+	if f.stopped {
+		o.Revision, o.EndsWithDeletion = max(contents.Revision, 1), contents.EndsWithDeletion
+	}
+	loaded, err := keyspaces.Load(ctx, c, source, o)
 	if errors.Is(err, keyspaces.ErrNotEmpty) {
 		return fmt.Errorf("%w: import into another keyspace, or delete them with \"flotilla etcd rm\"", err)
 	} else if err != nil {

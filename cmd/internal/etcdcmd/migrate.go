@@ -29,14 +29,15 @@ import (
 const passwordVariable = "FLOTILLA_FROM_PASSWORD"
 
 const migrateHelp = `Copy a running etcd cluster into an empty keyspace, with its revisions, history, leases, users and
-roles, and keep following it. The keyspace serves reads and watches, and rejects writes. The source
-is only read, and a snapshot of it must fit into $TMPDIR.
+roles, and keep following it. The keyspace serves reads and watches, and rejects writes. A snapshot
+of the source must fit into $TMPDIR.
 
 When the command reports "ready for cutover", stop the clients that write to the source, and run it
 again with --cutover. That waits until only expiry changes the source, finishes comparing both
 sides, and opens the keyspace for writes. Clients keep their revisions and resume their watches.
-Then stop the source: nothing else keeps a forgotten client from writing to it. Until you do, the
-same command tells you whether one has changed keys, leases or users there, and changes nothing.
+It raises the source's NOSPACE alarm, so that etcd refuses puts and new leases. Then stop the
+source, which still accepts deletions and renewals. Until you do, the same command tells you
+whether a client has changed keys, leases or users there, and changes nothing.
 
 Run the command again to resume after an interruption. It takes over from any that is still running.
 The password of --from-user is read from ` + passwordVariable + `. See docs/guide/etcd-migration.md.`
