@@ -45,7 +45,7 @@ func TestAWriteWhoseLargeResponseIsLostSaysThatItWasApplied(t *testing.T) {
 	m.beforeQuery(func(context.Context, []byte) error {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.interp = keyspace.NewInterpreter(0, 0) // that of another leader
+		m.interp = keyspace.NewInterpreter(0, 0, nil) // that of another leader
 		return nil
 	})
 	all := &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true}
@@ -60,7 +60,7 @@ func TestAWriteWhoseLargeResponseIsLostSaysThatItWasApplied(t *testing.T) {
 func TestACancelledCallDoesNotLeaveItsResponseWithTheLeader(t *testing.T) {
 	t.Parallel()
 	m := newMemory()
-	m.interp = keyspace.NewInterpreter(0, keyspace.MaxResponseBytes+4<<20) // it holds two responses
+	m.interp = keyspace.NewInterpreter(0, keyspace.MaxResponseBytes+4<<20, nil) // it holds two responses
 	s := serve(t, m)
 	fill(t, s, keysBeyondAFrame)
 	put := &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("w")}}

@@ -48,7 +48,7 @@ func (m *memory) beforeQuery(f queryHook) { m.held.Store(&f) }
 func newMemory() *memory {
 	return &memory{
 		clock: 1, news: make(chan struct{}), lost: make(chan struct{}), began: make(chan struct{}, 1000),
-		interp: keyspace.NewInterpreter(0, 0),
+		interp: keyspace.NewInterpreter(0, 0, nil),
 	}
 }
 

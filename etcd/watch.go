@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/activity"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/server/membudget"
@@ -394,6 +395,10 @@ func (w *watcher) run(ctx context.Context) {
 		progress = ticker.C
 	}
 	defer w.leave()
+	if keyspace.FromLostHistory(w.first, w.created) {
+		w.fail(ctx, &compactedError{w.created})
+		return
+	}
 	for ctx.Err() == nil {
 		if err := w.catchUp(ctx); err != nil {
 			w.fail(ctx, err)

@@ -25,6 +25,9 @@ type Head struct {
 	Loading uint64
 	// Removed is set if an administrator deleted the keyspace and nothing was written since.
 	Removed bool
+	// Short is set if the keyspace continues on the short clock after history is lost; see
+	// revision.go.
+	Short bool
 
 	// KeepRevisions is the history retention in revisions; 0 disables this kind of compaction.
 	KeepRevisions int64
@@ -64,6 +67,7 @@ const (
 	headFull      = 1
 	headRemoved   = 2
 	headAuth      = 4
+	headShort     = 8
 )
 
 // DecodeHead decodes a head row. An empty value yields the head of a new keyspace.
@@ -83,7 +87,7 @@ func decodeHead(value []byte) (h Head, eventOrder []byte, err error) {
 	h.Since = hlc.Timestamp(d.next())
 	flags := d.next()
 	h.Full, h.Removed = flags&headFull != 0, flags&headRemoved != 0
-	h.AuthEnabled = flags&headAuth != 0
+	h.AuthEnabled, h.Short = flags&headAuth != 0, flags&headShort != 0
 	h.Quota, h.Keep = int64(d.next()), int64(d.next())
 	h.Loading = d.next()
 	if format != headFormat || d.data == nil {
@@ -116,6 +120,9 @@ func (h *Head) encode() []byte {
 	}
 	if h.AuthEnabled {
 		flags |= headAuth
+	}
+	if h.Short {
+		flags |= headShort
 	}
 	b := make([]byte, 0, 24)
 	for _, n := range []uint64{

@@ -45,6 +45,13 @@ type Options struct {
 	// SameCluster says that the source was saved from this cluster, which therefore knows how far
 	// its revision has got since. That allows a shorter revision (model.Head.RevisionAfter).
 	SameCluster bool
+	// ShortRevisions says that the history that the source lacks has not used microseconds either;
+	// see model.Head.Short. The destination's own revision may still require them.
+	ShortRevisions bool
+	// UnusedAt, if not 0, is a time until which the cluster has never had the destination's name,
+	// and since which it has been offline. With ShortRevisions, the keyspace then does not start at
+	// the microseconds that a restored cluster gives to new ones.
+	UnusedAt hlc.Timestamp
 	// NewLeaseIDs says that the source may lack its last writes; see model.LeaseMask.
 	NewLeaseIDs bool
 	// Revision, if not 0, is used instead of one derived from the cluster's clock. It must not be
@@ -150,7 +157,8 @@ func load(ctx context.Context, c *client.Client, r *reader, o Options) (Result, 
 	}
 	l := &loader{c: c, head: kv.KeyspaceHead(o.Name), o: o, result: Result{Name: o.Name}}
 	l.id = model.ImportID(rand.Uint64())
-	if err := l.begin(ctx); err != nil {
+	r.state.Short = o.ShortRevisions
+	if err := l.begin(ctx, &r.state); err != nil {
 		return l.result, err
 	}
 	err = l.sendPages(ctx, r)
@@ -171,7 +179,7 @@ func load(ctx context.Context, c *client.Client, r *reader, o Options) (Result, 
 }
 
 // begin blocks the destination, and decides how pages are applied.
-func (l *loader) begin(ctx context.Context) error {
+func (l *loader) begin(ctx context.Context, source *model.Head) error {
 	s, err := l.stat(ctx)
 	if err != nil {
 		return err
@@ -185,6 +193,12 @@ func (l *loader) begin(ctx context.Context) error {
 				return err
 			}
 			defer turn.Release(1)
+		}
+		if source.Short && l.o.UnusedAt != 0 {
+			// No client has seen the revision that this replaces.
+			head := model.Head{Revision: source.UnusedRevision(l.o.UnusedAt), Loading: l.id}
+			_, err := l.call(ctx, kv.VerbRun, model.MirrorHead(head), &pb.ResponseHeader{})
+			return err
 		}
 		// The leader checks again, because a client may have written in the meantime.
 		err := l.run(ctx, model.BeginImport(l.id), &pb.RangeResponse{})

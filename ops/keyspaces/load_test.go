@@ -328,6 +328,8 @@ func keepsRevisionsShortAndRising(t *testing.T, n *node) {
 		keyspaces.Options
 		short bool
 	}{
+		{keyspaces.Options{ShortRevisions: true}, true},
+		{keyspaces.Options{ShortRevisions: true}, true},
 		{keyspaces.Options{SameCluster: true}, true},
 		{keyspaces.Options{SameCluster: true}, true},
 		{keyspaces.Options{Revision: 9e13}, true},
@@ -335,6 +337,7 @@ func keepsRevisionsShortAndRising(t *testing.T, n *node) {
 		{keyspaces.Options{SameCluster: true, Name: "short-copy"}, true},
 		{keyspaces.Options{}, false}, // also what earlier releases do
 		{keyspaces.Options{SameCluster: true}, false},
+		{keyspaces.Options{ShortRevisions: true}, false},
 		{keyspaces.Options{SameCluster: true, Name: "long-copy"}, false},
 	} {
 		step.Replace = true

@@ -4,11 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/etcd/dbfile"
+	"github.com/flotilla-kv/flotilla/etcd/keyspace"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
@@ -95,6 +98,8 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 	o := keyspaces.Options{KeepSettings: true, Timeout: max(a.Timeout, keyspaces.DefaultTimeout)}
 	if f.stopped {
 		o.Revision, o.EndsWithDeletion = max(contents.Revision, 1), contents.EndsWithDeletion
+	} else if o.ShortRevisions, err = hasShortRevisions(ctx, c, name, o.Timeout); err != nil {
+		return err
 	}
 	loaded, err := keyspaces.Load(ctx, c, source, o)
 	if errors.Is(err, keyspaces.ErrNotEmpty) {
@@ -114,4 +119,16 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 			humanize.Plural(len(auth.Users), "user"), humanize.Plural(len(auth.Roles), "role"), state)
 	}
 	return nil
+}
+
+// hasShortRevisions reports whether clients have written to a keyspace, and only at short
+// revisions. An import then continues that history, on which its backups rely. A snapshot does not
+// show whether any other history has used microseconds since.
+func hasShortRevisions(
+	ctx context.Context, c *client.Client, name string, timeout time.Duration,
+) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	s, err := keyspaces.Stat(ctx, c, name)
+	return s.Revision > 1 && s.Revision <= keyspace.MaxShortRevision, err
 }
