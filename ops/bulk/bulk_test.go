@@ -197,6 +197,19 @@ func TestSplitSamplerDividesUnsortedRowsEvenly(t *testing.T) {
 	}
 }
 
+func TestSplitSamplerNamesNoKey(t *testing.T) {
+	t.Parallel()
+	for _, valueBytes := range []int{50_000, 4 << 20} {
+		var s SplitSampler
+		for i := range 4 * splitBytes / valueBytes {
+			s.Add(append(userKey(i), "-secret"...), valueBytes)
+		}
+		if keys := s.Keys(); len(keys) == 0 || bytes.Contains(slices.Concat(keys...), []byte("-s")) {
+			t.Errorf("values of %d bytes: split at %q", valueBytes, keys)
+		}
+	}
+}
+
 func TestSplitAddsNoRangesNearExistingBounds(t *testing.T) {
 	t.Parallel()
 	list := func(text string) [][]byte { return bytes.Fields([]byte(text)) }

@@ -29,6 +29,8 @@ const (
 	firstSampleBytes = 64 << 10
 	maxSamples       = 1 << 15
 	maxSampleKey     = 512
+	// A part may begin early by its size divided by separatorShare, for a shorter boundary.
+	separatorShare = 32
 )
 
 // Split prepares for a large load. It splits ranges at the given keys and starts to scatter them,
@@ -119,6 +121,10 @@ func (s *SplitSampler) Add(key []byte, valueBytes int) {
 func (s *SplitSampler) Keys() [][]byte {
 	stride := int(max(splitBytes/s.sampleBytes(), 1))
 	keys := s.every(stride)
+	for i, key := range keys {
+		at, _ := slices.BinarySearchFunc(s.samples, key, bytes.Compare)
+		keys[i] = kv.Separator(s.samples[max(at-1-stride/separatorShare, 0)], key)
+	}
 	if len(keys) > 0 && len(s.samples)%stride < stride/2 {
 		keys = keys[:len(keys)-1] // the last part would be small
 	}

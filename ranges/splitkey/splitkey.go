@@ -19,6 +19,8 @@ import (
 	"fmt"
 	"math"
 	"sync"
+
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const (
@@ -82,6 +84,7 @@ type candidate struct {
 	left, right, same float64
 	requests          int
 	straddling        int // span requests that both halves would serve
+	needed            int // the length of the shortest prefix of key that has the same counts
 }
 
 // New returns a Sampler for a range that serves the given operations per second. The seed
@@ -148,6 +151,14 @@ func (c *candidate) compare(start, end []byte, cost float64) {
 		c.right += cost / 2
 		c.straddling++
 	}
+	for _, bound := range [...][]byte{start, end} {
+		if len(bound) > 0 && bytes.Compare(bound, c.key) < 0 {
+			c.needed = max(c.needed, len(kv.Separator(bound, c.key)))
+		}
+	}
+	if bytes.Equal(end, c.key) {
+		c.needed = len(c.key)
+	}
 }
 
 // imbalance returns 0 if the key divides the load evenly, and 1 if all of the load is on one side.
@@ -206,7 +217,7 @@ func (k *Sampler) Choose(holds func(key []byte) bool, byCPU bool) Choice {
 	scans := float64(k.straddling) > straddlePart*float64(k.requests)
 	switch {
 	case best != nil:
-		return Choice{Key: best.key}
+		return Choice{Key: best.key[:best.needed]} // being balanced, it has requests below it
 	case compared == 0:
 		return Choice{Undecided: true}
 	case straddled || scans && !byCPU:
