@@ -80,6 +80,24 @@ func TestAnAgentThatCannotRenewStopsUploading(t *testing.T) {
 	})
 }
 
+func TestADeniedAgentWaitsForItsPermission(t *testing.T) {
+	scenario(t, Config{}, func(t *testing.T, c *fakeCluster, a *running) {
+		c.with(func() { c.denied = true })
+		spare := c.start("b", Config{})
+		if err := c.start("cron", Config{Every: time.Hour}).wait(); !errors.Is(err, client.ErrDenied) {
+			t.Errorf("a single run has ended with %v", err)
+		}
+		c.pass(time.Minute)
+		during := c.put("during")
+		c.pass(10 * time.Minute)
+		c.with(func() { c.denied = false })
+		c.pass(2 * time.Minute)
+		c.mustRestore(during)
+		c.expectTimelines(1)
+		must(t, errors.Join(spare.stop(), a.stop()))
+	})
+}
+
 func TestAnOutageOfTheTargetIsCaughtUpByExport(t *testing.T) {
 	scenario(t, Config{Log: LogConfig{MaxBytes: 1000}}, func(t *testing.T, c *fakeCluster, _ *running) {
 		c.failPuts(target.LoseRequest)

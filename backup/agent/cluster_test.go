@@ -39,6 +39,7 @@ type fakeCluster struct {
 	recordAt  hlc.Timestamp   // of the last write of rec
 	revisions uint64          // drawn so far
 	cutOff    map[string]bool // owners that cannot write the record
+	denied    bool            // the agents' user has no permission
 	unwatched string          // a key whose changes watches lose
 	markers   []record.Restore
 	recovery  record.Recovery
@@ -77,6 +78,15 @@ func (c *fakeCluster) put(key string) (at hlc.Timestamp) {
 	return at
 }
 
+func (c *fakeCluster) denial() (err error) {
+	c.with(func() {
+		if c.denied {
+			err = client.ErrDenied
+		}
+	})
+	return err
+}
+
 func (c *fakeCluster) record() (rec record.Backup) {
 	c.with(func() { rec = c.rec })
 	return rec
@@ -100,6 +110,9 @@ func (c *fakeCluster) Do(_ context.Context, req *kv.Request) (*kv.Response, erro
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if c.denied {
+		return &kv.Response{Code: kv.CodeDenied}, nil
+	}
 	resp, all := &kv.Response{Timestamp: req.Timestamp, ResumeKey: req.End}, req.Flags&kv.FlagVersions != 0
 	if resp.Timestamp == 0 {
 		resp.Timestamp = c.tick()
@@ -121,7 +134,7 @@ func (c *fakeCluster) Do(_ context.Context, req *kv.Request) (*kv.Response, erro
 
 func (c *fakeCluster) Watch(ctx context.Context, w *core.Watch, changed func(core.Batch) error) error {
 	for at := w.After; ; {
-		if err := ctxtime.Sleep(ctx, time.Second); err != nil {
+		if err := cmp.Or(ctxtime.Sleep(ctx, time.Second), c.denial()); err != nil {
 			return err
 		}
 		var b core.Batch
@@ -160,7 +173,7 @@ func (c *fakeCluster) Read(ctx context.Context) (all record.Records, _ error) {
 		all.Backups = []record.Backup{rec}
 	}
 	c.with(func() { all.Restores = c.markers })
-	return all, nil
+	return all, c.denial()
 }
 
 func (c *fakeCluster) DataBytes(context.Context) (int64, error) { return 1 << 40, nil }
@@ -174,6 +187,8 @@ func (c *fakeCluster) PutBackup(_ context.Context, rec record.Backup) (record.Ba
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
+	case c.denied:
+		return record.Backup{}, client.ErrDenied
 	case c.cutOff[c.rec.Owner] && (rec.Owner == c.rec.Owner || rec.Owner == ""), c.cutOff[rec.Owner]:
 		return record.Backup{}, client.ErrUnavailable
 	case c.rec.Revision == 0 && rec.Revision != 0:

@@ -46,7 +46,7 @@ func (t *tenure) writeLog(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if final(err) || t.once() && !errors.Is(err, errBehind) {
+		if t.final(err) || t.once() && !errors.Is(err, errBehind) {
 			return err
 		}
 		t.Logger.Warn("the watch has ended; catching up by export", "reason", err)

@@ -271,7 +271,7 @@ func (m *maintainer) prune(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if err = m.unsound(ctx, fmt.Errorf("cannot prune: %w", err)); final(err) || m.once() {
+		if err = m.unsound(ctx, fmt.Errorf("cannot prune: %w", err)); m.final(err) || m.once() {
 			return err
 		}
 		m.Logger.Warn("pruning failed; retrying later", "error", err, "in", pruneEvery)

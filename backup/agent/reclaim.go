@@ -23,7 +23,7 @@ const (
 // reclaim frees space if an upload has failed because the target is full, and returns the failure.
 // The caller vouches that no log file up to abandoned is being uploaded.
 func (t *tenure) reclaim(ctx context.Context, failure error, abandoned hlc.Timestamp) error {
-	if failure == nil || final(failure) {
+	if failure == nil || t.final(failure) {
 		return failure
 	}
 	if errors.Is(failure, syscall.ENOSPC) || errors.Is(failure, syscall.EDQUOT) {

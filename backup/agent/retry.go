@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
@@ -47,9 +48,12 @@ type gaveUpError struct{ error }
 func (e gaveUpError) Unwrap() error { return e.error }
 
 // final reports whether an error calls for something other than a retry.
-func final(err error) bool {
+func (a *agent) final(err error) bool {
 	_, broken := errors.AsType[*brokenError](err)
 	_, gaveUp := errors.AsType[gaveUpError](err)
+	if errors.Is(err, client.ErrDenied) && !a.once() {
+		return false // an administrator can grant the permission, and the cluster keeps its history
+	}
 	return broken || gaveUp || ops.Final(err, errConflict, ErrStopped, ErrBusy, ErrPaused)
 }
 
@@ -74,7 +78,7 @@ func (a *agent) retry(
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if final(err) {
+		if a.final(err) {
 			return err
 		}
 		if since.IsZero() {

@@ -71,6 +71,7 @@ func RunStandby(
 		case ctx.Err() != nil:
 			s.release(ctx, nil)
 			return nil
+		case errors.Is(err, client.ErrDenied): // until an administrator grants the permission
 		case !s.held && !errors.Is(err, mode.ErrSuperseded):
 			return err
 		case s.superseded(ctx):
@@ -152,6 +153,9 @@ func (s *standby) awaitTurn(ctx context.Context) error {
 		r := status.GetRecord()
 		switch {
 		case err != nil && waiting && ops.Transient(err) && ctx.Err() == nil:
+		case waiting && errors.Is(err, client.ErrDenied): // starting over would miss a promotion
+			s.log.Warn("cannot read the standby's state; retrying", "error", err)
+			_ = ctxtime.Sleep(ctx, time.Second) // the next pause notices the end of ctx
 		case err != nil:
 			return err
 		case r.GetStandby() == nil && (waiting || s.held):
