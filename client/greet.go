@@ -6,9 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/refusal"
 )
@@ -87,7 +84,7 @@ func (g *greeting) first(match func(error) bool) string {
 func (g *greeting) finalError() error {
 	denied := 0
 	for _, err := range g.results {
-		if status.Code(err) == codes.Unauthenticated {
+		if rejectsCredentials(err) {
 			denied++
 		}
 	}

@@ -58,7 +58,11 @@ func isForeign(err error) bool {
 // Authentication errors count, because a new cluster that reuses the old CA rejects the client's
 // token before revealing its cluster ID.
 func rejectsClient(err error) bool {
-	return isForeign(err) || status.Code(err) == codes.Unauthenticated
+	return isForeign(err) || rejectsCredentials(err)
+}
+
+func rejectsCredentials(err error) bool {
+	return status.Code(err) == codes.Unauthenticated || refusal.Of(err) == refusal.Revoked
 }
 
 // noteError checks in the background whether the cluster was replaced, if err shows that a node

@@ -82,6 +82,9 @@ func (e *entry) holds(n ids.NodeID) bool { return slices.Contains(e.replicas, n)
 //
 // Merge rule: the generation of the range that holds a key only increases. A descriptor therefore
 // evicts all older ones that it overlaps, and is ignored if it overlaps a newer one.
+//
+// Generation 0 marks a placeholder for keys that the user may not access, which leads to a node
+// that denies the request. It evicts any entry, because lookups no longer update the real one.
 type rangeCache struct {
 	entries *btree.BTreeG[slot] // nil while empty
 	bytes   int
@@ -158,7 +161,8 @@ func (rc *rangeCache) merge(d *metapb.RangeDescriptor, leader ids.NodeID) bool {
 	var room [4]*entry
 	overlapped, newer := room[:0], false
 	rc.overlapping(d.Start, d.End, func(e *entry) bool {
-		overlapped, newer = append(overlapped, e), e.generation > d.Generation
+		overlapped = append(overlapped, e)
+		newer = e.generation > d.Generation && d.Generation != 0
 		return !newer
 	})
 	if newer {

@@ -22,7 +22,7 @@ func overlap(a, b *metapb.RangeDescriptor) bool {
 
 func (s *slowCache) merge(d *metapb.RangeDescriptor) {
 	for _, o := range *s {
-		if overlap(o, d) && o.Generation > d.Generation {
+		if overlap(o, d) && o.Generation > d.Generation && d.Generation != 0 {
 			return
 		}
 	}
@@ -154,5 +154,20 @@ func BenchmarkRangeCache(b *testing.B) {
 				b.Errorf("%d ranges are cached, in %d bytes instead of %d", rc.entries.Len(), used, rc.bytes)
 			}
 		})
+	}
+}
+
+// After a revocation, lookups return only placeholders, and the cached replicas may all be gone.
+func TestAPlaceholderEvictsTheRangesThatItOverlaps(t *testing.T) {
+	t.Parallel()
+	var rc rangeCache
+	rc.merge(descriptor(2, 5, "a", "m", 1), 1)
+	rc.merge(descriptor(3, 9, "m", "z", 2), 2)
+	rc.merge(descriptor(2, 0, "m", "n", 1), 1)
+	if e := rc.find([]byte("m"), false); !e.holds(1) || rc.find([]byte("a"), false).generation != 5 {
+		t.Errorf("the forbidden key leads to %+v", e)
+	}
+	if !rc.merge(descriptor(3, 9, "m", "z", 3), 3) {
+		t.Error("the placeholder outlasts a new grant")
 	}
 }

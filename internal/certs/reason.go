@@ -31,7 +31,9 @@ func reasonOf(err error, inHandshake bool) refusal.Reason {
 	switch {
 	case isAlert(err, alertUnknownCA), wraps[x509.UnknownAuthorityError](err):
 		return refusal.OtherCA
-	case isAlert(err, alertBadCertificate), isAlert(err, alertExpired), isAlert(err, alertRequired),
+	case isAlert(err, alertBadCertificate):
+		return refusal.Revoked
+	case isAlert(err, alertExpired), isAlert(err, alertRequired),
 		wraps[*tls.CertificateVerificationError](err),
 		errors.Is(err, errRevoked), errors.Is(err, errNotANode):
 		return refusal.BadCertificate

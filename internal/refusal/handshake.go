@@ -12,12 +12,13 @@ const (
 	NoTLS          Reason = "NO_TLS"          // the server answers in plaintext
 	OtherCA        Reason = "OTHER_CA"        // one side does not trust the other's CA
 	UnknownToken   Reason = "UNKNOWN_TOKEN"   // the node cannot prove that it knows the token
+	Revoked        Reason = "REVOKED"         // the node will never accept this side's certificate
 	BadCertificate Reason = "BAD_CERTIFICATE" // any other fault of either side's certificate
 )
 
 // IsTLS reports whether a server has answered, but TLS is misconfigured on one side.
 func (r Reason) IsTLS() bool {
-	return slices.Contains([]Reason{NoTLS, OtherCA, UnknownToken, BadCertificate}, r)
+	return slices.Contains([]Reason{NoTLS, OtherCA, UnknownToken, Revoked, BadCertificate}, r)
 }
 
 // Wrap gives the error of a connection attempt the reason. gRPC fails the calls with its status,

@@ -106,9 +106,9 @@ func routes(d *metapb.RangeDescriptor, req *adminpb.LookupRequest) bool {
 //
 // Their generation is 0, so that every real descriptor replaces them. A client would keep a higher
 // one in preference to the real ranges, and requests that span those ranges would fail for good.
-// A client therefore ignores a placeholder that overlaps a cached range, as after a permission was
-// revoked. The first one covers as few keys as possible for that case. The second covers the whole
-// inaccessible span and replaces the first, so that further keys need no lookup.
+// A client of release 0.7.0 ignores a placeholder that overlaps a cached range, as after a
+// revocation. The first one covers as few keys as possible for that case. The second covers the
+// whole inaccessible span and replaces the first, so that further keys need no lookup.
 func placeholders(
 	req *adminpb.LookupRequest, perms *access.Set, some *adminpb.RangeInfo,
 ) []*adminpb.RangeInfo {
