@@ -124,8 +124,8 @@ func (s *Server) authorize(
 	if err != nil {
 		return ctx, nil, err
 	}
-	if caller == nil {
-		return context.WithValue(ctx, keyspaceKey{}, s.selectKeyspace(ctx, nil)), nil, nil
+	if caller == nil || caller.Anonymous() { // only the keyspace's own users and roles apply
+		return context.WithValue(ctx, keyspaceKey{}, s.selectKeyspace(ctx, nil)), caller, nil
 	}
 	perms := caller.Permissions()
 	if perms.Unknown() {
@@ -227,8 +227,6 @@ func (s *Server) caller(ctx context.Context) (*access.Caller, error) {
 	}
 	caller, err := s.cfg.Auth.Caller(ctx)
 	switch {
-	case err == nil && caller.Anonymous(): // only the keyspace's own users and roles apply
-		return nil, nil
 	case status.Code(err) != codes.Unauthenticated:
 		return caller, err
 	case shown:
@@ -314,7 +312,8 @@ func (s *Server) stream(
 	}
 	ofKeyspace := ctx.Value(keyspaceUserKey{}) != nil // the methods check such a user's roles
 	look := func() {
-		if !permits(caller.Permissions(), name, need) && !(ofKeyspace && caller.Valid()) {
+		if !caller.Anonymous() && !permits(caller.Permissions(), name, need) &&
+			!(ofKeyspace && caller.Valid()) {
 			end(errPermissionRevoked)
 		}
 	}

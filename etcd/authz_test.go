@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
+	"github.com/flotilla-kv/flotilla/internal/certs"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
@@ -48,6 +49,31 @@ func TestAStreamCarriesNothingAfterItsTokenHasExpired(t *testing.T) {
 		})
 		if wall != 100 || !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
 			t.Errorf("%s until %d: %v", name, wall, err)
+		}
+	}
+}
+
+func TestAStreamOfANamelessCertificateEndsWithTheOpenCluster(t *testing.T) {
+	t.Parallel()
+	for name, closeCluster := range map[string]func(*access.Guard){
+		"a first grant": func(g *access.Guard) { g.Install(access.First()) },
+		"finalizing":    (*access.Guard).Close,
+	} {
+		var guard access.Guard
+		guard.Install(&metapb.AccessList{})
+		nameless := oneCaller{caller: guard.Caller(certs.Unnamed, nil, nil)}
+		info := &grpc.StreamServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
+		err := New(Config{Auth: nameless}).stream(nil, nameless, info, func(_ any, s grpc.ServerStream) error {
+			if err := s.SendMsg(nil); err != nil {
+				t.Errorf("before %s: %v", name, err)
+			}
+			if closeCluster(&guard); s.Context().Err() == nil {
+				t.Errorf("an idle stream outlasts %s", name)
+			}
+			return nil
+		})
+		if !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
+			t.Errorf("after %s: %v", name, err)
 		}
 	}
 }

@@ -63,7 +63,7 @@ func (s *Server) untouched() bool {
 	if err != nil {
 		s.cfg.Logger.Warn("cannot check whether the cluster has been used since bootstrap", "error", err)
 	}
-	return ok && err == nil
+	return ok && err == nil && !s.accessChanged()
 }
 
 // watchForOlderCluster polls the --join addresses for as long as this cluster has only one node.

@@ -106,10 +106,8 @@ type Config struct {
 	// AuditLog is the file for denied calls and administrative commands. If it is empty, they go to
 	// Logger.
 	AuditLog string
-	// OpenHTTP serves HTTP without TLS or authentication even if Certs is set.
+	// OpenHTTP also serves HTTP without TLS if Certs is set, to callers who have no permissions.
 	OpenHTTP bool
-	// MetricsByPermission limits what the HTTP port shows to what the caller may read.
-	MetricsByPermission bool
 
 	RangeSize     int64 // size in bytes above which a range is split
 	MaxValueBytes int   // defaults to kv.DefaultMaxValueBytes
@@ -348,7 +346,6 @@ func (c *Config) checkSecurity(fault func(ok bool, format string, args ...any)) 
 	fault(c.Certs != "" || !c.Plaintext, "--accept-plaintext requires --certs: without certificates, no connection uses TLS")
 	fault(c.JoinToken == "" || c.Certs != "" && len(c.Join) > 0, "--join-token needs --certs, the directory for the certificate, and --join, the node that issues it")
 	fault(c.Certs != "" || !c.OpenHTTP, "--open-http requires --certs: without certificates, HTTP is always open")
-	fault(c.Certs != "" || !c.MetricsByPermission, "--metrics-by-permission requires --certs: without certificates, every caller may read everything")
 	fault(c.Certs == "" || !c.Insecure, "--insecure and --certs are mutually exclusive")
 }
 

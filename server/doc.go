@@ -39,7 +39,7 @@
 //   - diskfaults.go, slowdisk.go, long_links.go, cpu.go, evacuate.go: alarms, and shedding leaders
 //   - quotas.go, predecessors.go: the persisted lists of full prefixes and of replaced clusters
 //   - boot_second.go: the checks that keep a leftover --init from creating a second cluster
-//   - security.go: startup checks for TLS, and the persisted access list
+//   - security.go, access.go: startup checks for TLS, and the persisted and the first access list
 //   - status.go, metrics.go, http.go, resources.go: local status, HTTP endpoints, CPU and memory
 //
 // # Invariants

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/etcd"
-	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -123,8 +122,8 @@ func (n *node) localEtcdMetrics(head []byte) etcd.LocalMetrics {
 // serveKeyspaceMetrics serves a keyspace's metrics under etcd's names at the node's HTTP port.
 func (s *Server) serveKeyspaceMetrics(w http.ResponseWriter, r *http.Request) {
 	name := r.PathValue("keyspace")
-	if perms := s.auth.HTTPPermissions(r); perms.Keyspace(name)&access.Read == 0 {
-		refuseHTTP(w, perms, "may not read this keyspace")
+	if perms := s.auth.HTTPPermissions(r); !metrics.MaySeeKeyspace(perms, name) {
+		refuseHTTP(w, perms, "may not read this keyspace: grant the user read on it, or the permission metrics")
 		return
 	}
 	s.etcdMetrics.ServeKeyspace(w, r, name)

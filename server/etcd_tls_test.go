@@ -302,7 +302,7 @@ func TestInASecureClusterOnlyDedicatedPortsUseTheirOwnCertificate(t *testing.T) 
 	p, shared := newForeignPKI(t), testport.Draw(t, 1)[0]
 	cfg := p.config(t)
 	cfg.Certs, cfg.Etcd, cfg.EtcdKeyspaces = certificates(t), shared, []string{"orders=" + p.at}
-	run(t, cfg)
+	run(t, cfg).makeAdmin(t, "ann")
 	id, err := certs.LoadClient(cfg.Certs, "ann")
 	noErrors(t, err)
 	member := func(trustsForeignCA bool, c *foreignCert) *tls.Config {
@@ -327,7 +327,7 @@ func TestTLS12CanBeAllowedOnlyOnTheEtcdPort(t *testing.T) {
 	t.Parallel()
 	cfg := testConfig(t)
 	cfg.Certs, cfg.Etcd, cfg.EtcdTLS.MinVersion = certificates(t), testport.Draw(t, 1)[0], "TLS1.2"
-	run(t, cfg)
+	run(t, cfg).makeAdmin(t, "ann")
 	id, err := certs.LoadClient(cfg.Certs, "ann")
 	noErrors(t, err)
 	config := onlyTLS12(id.Client())

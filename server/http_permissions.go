@@ -28,7 +28,7 @@ func (s *Server) metricsHandler() http.HandlerFunc {
 func (s *Server) adminOnly(h http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if perms := s.auth.HTTPPermissions(r); perms.Global()&access.Admin == 0 {
-			refuseHTTP(w, perms, "is not a cluster administrator")
+			refuseHTTP(w, perms, "is not a cluster administrator: \"flotilla access ls\" shows your permissions")
 			return
 		}
 		h(w, r)
@@ -41,9 +41,8 @@ func refuseHTTP(w http.ResponseWriter, perms *access.Set, lack string) {
 	case perms.Unknown():
 		http.Error(w, "the node has not loaded user permissions since it started: retry, or use the node's certificate", http.StatusServiceUnavailable)
 	case perms.Name() == "":
-		http.Error(w, "this node has --metrics-by-permission: use HTTPS with a client certificate", http.StatusForbidden)
+		http.Error(w, "this page needs a permission: use HTTPS with a client certificate", http.StatusForbidden)
 	default:
-		text := fmt.Sprintf(`this node has --metrics-by-permission, and user %q %s: "flotilla access ls" shows your permissions`, perms.Name(), lack)
-		http.Error(w, text, http.StatusForbidden)
+		http.Error(w, fmt.Sprintf("user %q %s", perms.Name(), lack), http.StatusForbidden)
 	}
 }

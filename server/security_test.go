@@ -46,6 +46,7 @@ func TestSecureClusterRequiresCertificates(t *testing.T) {
 	nodes := startCluster(t, 3, stableLeases, func(cfg *Config) { cfg.Certs = dir })
 	nodes[0].healthy(t, 3, 0)
 	at := nodes[1].cfg.Listen
+	nodes[1].makeAdmin(t, "ann")
 	ann, err := client.Open(t.Context(), []string{at}, client.WithCertificate(dir, "ann"))
 	if err != nil {
 		t.Fatal(err)

@@ -93,7 +93,7 @@ func openPorts(cfg Config) (*Server, error) {
 	s.auth, err = auth.New(auth.Config{
 		Certs: s.cfg.Certs, Plaintext: s.cfg.Plaintext, OpenHTTP: s.cfg.OpenHTTP,
 		AuditLog: s.cfg.AuditLog, Logger: s.cfg.Logger, EtcdTLS: s.cfg.EtcdTLS.External,
-		Dialer: m.Dial, MetricsByPermission: s.cfg.MetricsByPermission,
+		Dialer: m.Dial,
 	})
 	if err != nil {
 		return nil, err

@@ -67,8 +67,6 @@ spec:
             - --etcd-advertise=$(POD_NAME).flotilla-peers.$(POD_NAMESPACE).svc:2379
             - --http=:7081
             - --open-http # the kubelet's probes have no client certificate
-            # If teams share the cluster, add --metrics-by-permission. Prometheus then needs HTTPS and
-            # a certificate with permissions: see docs/operate/monitoring.md.
             - --drain-timeout=60s
             # For encryption at rest, create the Secret "flotilla-store-key" and uncomment the next
             # line. A pod with a plain volume then needs a new one: see docs/operate/security.md.

@@ -142,7 +142,7 @@ func TestFirstUserBecomesAdministrator(t *testing.T) {
 		"a role without a name":                {"root", change("role:", "=read"), ErrInvalid},
 		"a node may do everything":             {"", change("bob", "=admin"), nil},
 		"an unknown permission": {"root", &adminpb.AccessChange{Name: "bob", What: &adminpb.AccessChange_Grant{
-			Grant: &metapb.AccessGrant{Rights: 8},
+			Grant: &metapb.AccessGrant{Rights: 16},
 		}}, ErrInvalid},
 		"a change from a later release": {"root", &adminpb.AccessChange{Name: "ann"}, ErrInvalid},
 	} {

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -37,8 +38,29 @@ var (
 	ErrInvalid = errors.New("permissions were not changed")
 )
 
+// First returns the list with which a cluster starts. Its only entry makes root a cluster
+// administrator, and can be changed or removed like any other.
+func First() *metapb.AccessList {
+	return &metapb.AccessList{Version: 1, Entries: []*metapb.AccessEntry{
+		{Name: "root", Grants: []*metapb.AccessGrant{{Rights: uint32(Admin)}}},
+	}}
+}
+
+// IsFirst reports whether a list is still First.
+func IsFirst(l *metapb.AccessList) bool { return proto.Equal(l, First()) }
+
+// CheckVersion returns an error if a change grants a permission that a cluster version lacks.
+func CheckVersion(changes []*adminpb.AccessChange, at version.Cluster) error {
+	for _, c := range changes {
+		if Permissions(c.GetGrant().GetRights())&Metrics != 0 && at < version.MetricsPermission {
+			return fmt.Errorf("%w: the previous release lacks the permission metrics: first run \"flotilla upgrade finalize\"", ErrInvalid)
+		}
+	}
+	return nil
+}
+
 // Change returns a copy of the list with all changes applied, or an error. caller is a user name,
-// or empty for a node.
+// or empty for a node. A list of version 0 is that of an open cluster.
 func Change(
 	l *metapb.AccessList, caller string, changes []*adminpb.AccessChange, wall int64,
 ) (*metapb.AccessList, error) {
@@ -178,9 +200,13 @@ func byPrefix(e *metapb.AccessEntry, prefix []byte) (int, bool) {
 	})
 }
 
-func checkPermissions(r uint32) error {
-	if r == 0 || Permissions(r)&^all != 0 {
-		return errors.New("no valid permission was specified: use read, write or admin")
+// checkPermissions checks the permissions of a grant. global is set if that is on all keys.
+func checkPermissions(r uint32, global bool) error {
+	switch {
+	case r == 0 || Permissions(r)&^(all|Metrics) != 0:
+		return errors.New("no valid permission was specified: use read, write, admin or metrics")
+	case Permissions(r)&Metrics != 0 && !global:
+		return errors.New("the permission metrics applies to the whole cluster: omit the prefix or keyspace")
 	}
 	return nil
 }
@@ -190,7 +216,7 @@ func checkGrant(g *metapb.AccessGrant) error {
 		return fmt.Errorf("the prefix has %d bytes, but keys are limited to %d", len(g.GetPrefix()),
 			kv.MaxKeyBytes)
 	}
-	return checkPermissions(g.GetRights())
+	return checkPermissions(g.GetRights(), len(g.GetPrefix()) == 0)
 }
 
 func grant(e *metapb.AccessEntry, g *metapb.AccessGrant) error {

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"maps"
 	"slices"
@@ -23,14 +24,17 @@ type TokenID [sha256.Size / 2]byte
 // Guard holds the access list that is in effect on a node. It is safe for concurrent use.
 type Guard struct {
 	current atomic.Pointer[index] // nil until the node knows whether a list exists
+	first   atomic.Pointer[index] // applies in place of a missing list; see Close
 
 	mu       sync.Mutex
 	watchers map[uint64]func()
 	count    uint64
+	seen     map[string]bool // see OpenUsers
 }
 
 // index is an access list compiled for lookups.
 type index struct {
+	list    *metapb.AccessList
 	version uint64
 	users   map[string]*Set // nil if no list exists
 	tokens  map[Hash]token
@@ -50,12 +54,55 @@ func (g *Guard) Install(l *metapb.AccessList) bool {
 		return false
 	}
 	g.current.Store(newIndex(l))
+	g.mu.Unlock()
+	g.notify()
+	return true
+}
+
+// Close makes the guard enforce First while no list exists.
+func (g *Guard) Close() {
+	if g.first.Load() == nil {
+		g.first.Store(newIndex(First()))
+		g.notify()
+	}
+}
+
+func (g *Guard) notify() {
+	g.mu.Lock()
 	notified := slices.Collect(maps.Values(g.watchers))
 	g.mu.Unlock()
 	for _, f := range notified {
 		f()
 	}
-	return true
+}
+
+// List returns the list in effect, or nil if it is unknown. The caller must not modify it.
+func (g *Guard) List() *metapb.AccessList {
+	if b := g.current.Load(); b != nil {
+		return b.list
+	}
+	return nil
+}
+
+// OpenUsers returns, in order, up to maxEntries users who have called while there was no list.
+func (g *Guard) OpenUsers() []string {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return slices.Sorted(maps.Keys(g.seen))
+}
+
+func (g *Guard) noteUser(name string) {
+	if version, _ := g.Version(); version > 0 {
+		return
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.seen == nil {
+		g.seen = map[string]bool{}
+	}
+	if len(g.seen) < maxEntries {
+		g.seen[name] = true
+	}
 }
 
 // Version returns the version of the list in effect. known is false until a list has been
@@ -86,7 +133,11 @@ func (g *Guard) Watch(f func()) (stop func()) {
 
 // Of returns a user's permissions.
 func (g *Guard) Of(user string) *Set {
-	switch b := g.current.Load(); {
+	b := g.current.Load()
+	if b != nil && b.users == nil {
+		b = cmp.Or(g.first.Load(), b)
+	}
+	switch {
 	case b == nil:
 		return &Set{name: user, unknown: true}
 	case b.users == nil && user != unnamed: // such certificates are meant to require a login
@@ -117,7 +168,7 @@ func (g *Guard) TokenHash(id TokenID) (h Hash, ok bool) {
 }
 
 func newIndex(l *metapb.AccessList) *index {
-	b := &index{version: l.GetVersion(), tokens: make(map[Hash]token)}
+	b := &index{list: l, version: l.GetVersion(), tokens: make(map[Hash]token)}
 	if l.GetVersion() == 0 {
 		return b
 	}
@@ -164,6 +215,9 @@ type Caller struct {
 
 // Caller returns the caller for a user name. token is nil for a user authenticated by certificate.
 func (g *Guard) Caller(name string, token *Hash, wall func() int64) *Caller {
+	if token == nil {
+		g.noteUser(name)
+	}
 	return &Caller{guard: g, name: name, token: token, wall: wall}
 }
 
@@ -186,8 +240,8 @@ func (c *Caller) Permissions() *Set {
 	return c.guard.Of(c.name)
 }
 
-// Anonymous reports whether the caller's certificate has no name, and the cluster has no access
-// list yet. Such a caller has no permissions in the cluster, but etcd would serve them.
+// Anonymous reports whether the caller's certificate has no name, and the cluster is open. Such a
+// caller has no permissions in the cluster, but etcd would serve them.
 func (c *Caller) Anonymous() bool { return c.Name() == unnamed && c.guard.Of("") == nil }
 
 // Valid reports whether the caller's token, if any, is still valid.

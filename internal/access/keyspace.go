@@ -50,7 +50,7 @@ func findKeyspace(e *metapb.AccessEntry, name string) (int, bool) {
 }
 
 func grantKeyspace(e *metapb.AccessEntry, g *metapb.KeyspaceGrant) error {
-	if err := checkPermissions(g.GetRights()); err != nil {
+	if err := checkPermissions(g.GetRights(), false); err != nil {
 		return err
 	}
 	name := g.GetKeyspace()
@@ -66,7 +66,7 @@ func grantKeyspace(e *metapb.AccessEntry, g *metapb.KeyspaceGrant) error {
 }
 
 func revokeKeyspace(e *metapb.AccessEntry, g *metapb.KeyspaceGrant) error {
-	if err := checkPermissions(g.GetRights()); err != nil {
+	if err := checkPermissions(g.GetRights(), false); err != nil {
 		return err
 	}
 	i, found := findKeyspace(e, g.GetKeyspace())

@@ -13,8 +13,10 @@ const (
 	Read  Permissions = 1 << 0
 	Write Permissions = 1 << 1
 	Admin Permissions = 1 << 2
+	// Metrics is granted on the whole cluster, and only from version.MetricsPermission on.
+	Metrics Permissions = 1 << 3
 
-	all = Read | Write | Admin
+	all = Read | Write | Admin // the permissions on keys
 )
 
 // Parse parses a comma-separated list such as "read,write".
@@ -27,8 +29,10 @@ func Parse(text string) (r Permissions, err error) {
 			r |= Write
 		case "admin":
 			r |= Admin
+		case "metrics":
+			r |= Metrics
 		default:
-			return 0, fmt.Errorf("unknown permission %q: use read, write or admin, separated by commas", word)
+			return 0, fmt.Errorf("unknown permission %q: use read, write, admin or metrics, separated by commas", word)
 		}
 	}
 	return r, nil
@@ -37,7 +41,7 @@ func Parse(text string) (r Permissions, err error) {
 // String returns the permissions in the format of Parse.
 func (r Permissions) String() string {
 	var words []string
-	for i, word := range []string{"read", "write", "admin"} {
+	for i, word := range []string{"read", "write", "admin", "metrics"} {
 		if r&(1<<i) != 0 {
 			words = append(words, word)
 		}

@@ -15,6 +15,7 @@ type Set struct {
 	name         string
 	unknown      bool   // the node has not loaded the access list yet
 	tokenInvalid bool   // the token has expired or was revoked
+	metrics      bool   // see AllMetrics
 	spans        []span // sorted and disjoint; adjacent spans have different permissions
 
 	keyspaces map[string]Permissions // by name
@@ -92,6 +93,9 @@ func (s *Set) Any() bool { return s == nil || len(s.spans) > 0 }
 // Global returns the permissions that apply to all user keys.
 func (s *Set) Global() Permissions { return s.Span([]byte{kv.UserPrefix}, []byte{kv.EndPrefix}) }
 
+// AllMetrics reports whether the caller may see the metrics of all prefixes, keyspaces and users.
+func (s *Set) AllMetrics() bool { return s.Global()&Admin != 0 || s.metrics }
+
 // from returns the index of the first span that ends after key.
 func (s *Set) from(key []byte) int {
 	i, _ := slices.BinarySearchFunc(s.spans, key, func(p span, key []byte) int {
@@ -135,12 +139,15 @@ func prefixSpan(prefix []byte) (start, end string) {
 
 // compile converts grants on prefixes to a Set.
 func compile(name string, grants []*metapb.AccessGrant) *Set {
-	spans := make([]span, len(grants))
+	spans, metrics := make([]span, len(grants)), false
 	for i, g := range grants {
 		start, end := prefixSpan(g.GetPrefix())
-		spans[i] = span{start, end, Permissions(g.GetRights()).withImplied()}
+		spans[i] = span{start, end, Permissions(g.GetRights()).withImplied() & all}
+		metrics = metrics || Permissions(g.GetRights())&Metrics != 0
 	}
-	return flatten(name, spans)
+	s := flatten(name, spans)
+	s.metrics = metrics
+	return s
 }
 
 // flatten merges possibly overlapping spans into a Set.

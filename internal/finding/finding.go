@@ -54,6 +54,7 @@ const (
 	Quota           Kind = "quota"
 	NoBackup        Kind = "no_backup"
 	Unencrypted     Kind = "unencrypted" // other nodes are encrypted
+	OpenAccess      Kind = "open_access" // a cluster with certificates has no access list
 	Drill           Kind = "drill"
 	Mode            Kind = "mode"
 	NodeWarning     Kind = "node_warning"
@@ -130,6 +131,7 @@ var definitions = []definition{
 	{Quota, Warning, `delete data, or raise the quota with "flotilla quota set"; "flotilla usage" shows what holds old versions`},
 	{NoBackup, Warning, "run flotilla backup init and flotilla backup run for this cluster"},
 	{Unencrypted, Warning, "replace each of these nodes with one that has --store-key, and erase its disk"},
+	{OpenAccess, Warning, `name all users in one "flotilla access grant USER admin --all --also USER...", and then narrow their permissions; "flotilla upgrade finalize" refuses until then, and lists the users`},
 	{Drill, Warning, "end the drill with flotilla standby run --replace, which undoes its writes"},
 	{Mode, Warning, "flotilla mode shows who set it, and how to reopen the cluster"},
 	{NodeWarning, Warning, ""},

@@ -118,8 +118,6 @@ type Node struct {
 	Unconfirmed uint32    `json:"unconfirmed,omitempty"`
 
 	lateBecauseOf uint64 // the node whose shortage of CPU time makes this one seem down, or 0
-
-	metricsByPermission bool
 }
 
 // Fetch queries the cluster and assesses its health. If support is set, the report includes leases
@@ -198,8 +196,8 @@ func newNode(n *adminpb.NodeStatus) Node {
 		Version: n.GetVersion(), UptimeSeconds: n.GetUptimeSeconds(),
 		Membership: MembershipName(n.GetStanding()), ReplicaBytes: n.GetReplicaBytes(),
 		CPUMicros: n.GetCpuMicrosPerSecond(), BytesWritten: n.GetWriteBytesPerSecond(),
-		BytesRead: n.GetReadBytesPerSecond(), metricsByPermission: d.GetMetricsByPermission(),
-		Dormancy: newDormancy(n.GetDormancy()), Unconfirmed: n.GetUnconfirmed(),
+		BytesRead: n.GetReadBytesPerSecond(),
+		Dormancy:  newDormancy(n.GetDormancy()), Unconfirmed: n.GetUnconfirmed(),
 		StoreKeyID: d.GetStoreKeyId(),
 	}
 }

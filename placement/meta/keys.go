@@ -39,7 +39,7 @@ type KeyValue struct {
 //	0x10 "p/settings"   metapb.PlacementSettings; not paused if absent
 //	0x10 "p/rules"      metapb.RuleSet; the configured default rule if absent
 //	0x10 "p/quotas"     metapb.QuotaSet; no quotas if absent
-//	0x10 "a/list"       metapb.AccessList; users are unrestricted if absent
+//	0x10 "a/list"       metapb.AccessList; see package access if absent
 //	0x10 "p/repaired/"  node ID: the store ID of a node that was decommissioned for self-repair
 //	0x10 "b/list"       metapb.BackupRecords; no backups or unfinished restores if absent
 //	0x10 "c/nodes"      next node ID; FirstJoinedNode if absent
@@ -101,10 +101,10 @@ func MembershipSpan() (start, end []byte) {
 
 // IsBootstrapKey reports whether key is one that the driver of a new single-node cluster writes
 // automatically. Any other key shows that the cluster has been used: a node has joined, or the
-// membership or rules have changed.
+// membership or rules have changed. Whether the access list has changed depends on its value.
 func IsBootstrapKey(key []byte) bool {
 	switch string(key) {
-	case VersionKey, originKey, RangesKey, string(NodeKey(FirstNode)):
+	case VersionKey, originKey, RangesKey, AccessKey, string(NodeKey(FirstNode)):
 		return true
 	}
 	// A store record is assumed to be the first node's: had another store joined, NodesKey would

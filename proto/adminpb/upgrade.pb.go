@@ -111,6 +111,86 @@ func (x *FinalizeReply) GetOldestRelease() string {
 	return ""
 }
 
+type OpenUsersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OpenUsersRequest) Reset() {
+	*x = OpenUsersRequest{}
+	mi := &file_proto_adminpb_upgrade_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OpenUsersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OpenUsersRequest) ProtoMessage() {}
+
+func (x *OpenUsersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_upgrade_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OpenUsersRequest.ProtoReflect.Descriptor instead.
+func (*OpenUsersRequest) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_upgrade_proto_rawDescGZIP(), []int{2}
+}
+
+type OpenUsersReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Users         []string               `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OpenUsersReply) Reset() {
+	*x = OpenUsersReply{}
+	mi := &file_proto_adminpb_upgrade_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OpenUsersReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OpenUsersReply) ProtoMessage() {}
+
+func (x *OpenUsersReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_upgrade_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OpenUsersReply.ProtoReflect.Descriptor instead.
+func (*OpenUsersReply) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_upgrade_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *OpenUsersReply) GetUsers() []string {
+	if x != nil {
+		return x.Users
+	}
+	return nil
+}
+
 var File_proto_adminpb_upgrade_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_upgrade_proto_rawDesc = "" +
@@ -119,9 +199,13 @@ const file_proto_adminpb_upgrade_proto_rawDesc = "" +
 	"\x0fFinalizeRequest\"_\n" +
 	"\rFinalizeReply\x12'\n" +
 	"\x0fcluster_version\x18\x01 \x01(\x04R\x0eclusterVersion\x12%\n" +
-	"\x0eoldest_release\x18\x02 \x01(\tR\roldestRelease2U\n" +
+	"\x0eoldest_release\x18\x02 \x01(\tR\roldestRelease\"\x12\n" +
+	"\x10OpenUsersRequest\"&\n" +
+	"\x0eOpenUsersReply\x12\x14\n" +
+	"\x05users\x18\x01 \x03(\tR\x05users2\xa4\x01\n" +
 	"\aUpgrade\x12J\n" +
-	"\bFinalize\x12\x1f.flotilla.admin.FinalizeRequest\x1a\x1d.flotilla.admin.FinalizeReplyB/Z-github.com/flotilla-kv/flotilla/proto/adminpbb\x06proto3"
+	"\bFinalize\x12\x1f.flotilla.admin.FinalizeRequest\x1a\x1d.flotilla.admin.FinalizeReply\x12M\n" +
+	"\tOpenUsers\x12 .flotilla.admin.OpenUsersRequest\x1a\x1e.flotilla.admin.OpenUsersReplyB/Z-github.com/flotilla-kv/flotilla/proto/adminpbb\x06proto3"
 
 var (
 	file_proto_adminpb_upgrade_proto_rawDescOnce sync.Once
@@ -135,16 +219,20 @@ func file_proto_adminpb_upgrade_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_upgrade_proto_rawDescData
 }
 
-var file_proto_adminpb_upgrade_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_proto_adminpb_upgrade_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_proto_adminpb_upgrade_proto_goTypes = []any{
-	(*FinalizeRequest)(nil), // 0: flotilla.admin.FinalizeRequest
-	(*FinalizeReply)(nil),   // 1: flotilla.admin.FinalizeReply
+	(*FinalizeRequest)(nil),  // 0: flotilla.admin.FinalizeRequest
+	(*FinalizeReply)(nil),    // 1: flotilla.admin.FinalizeReply
+	(*OpenUsersRequest)(nil), // 2: flotilla.admin.OpenUsersRequest
+	(*OpenUsersReply)(nil),   // 3: flotilla.admin.OpenUsersReply
 }
 var file_proto_adminpb_upgrade_proto_depIdxs = []int32{
 	0, // 0: flotilla.admin.Upgrade.Finalize:input_type -> flotilla.admin.FinalizeRequest
-	1, // 1: flotilla.admin.Upgrade.Finalize:output_type -> flotilla.admin.FinalizeReply
-	1, // [1:2] is the sub-list for method output_type
-	0, // [0:1] is the sub-list for method input_type
+	2, // 1: flotilla.admin.Upgrade.OpenUsers:input_type -> flotilla.admin.OpenUsersRequest
+	1, // 2: flotilla.admin.Upgrade.Finalize:output_type -> flotilla.admin.FinalizeReply
+	3, // 3: flotilla.admin.Upgrade.OpenUsers:output_type -> flotilla.admin.OpenUsersReply
+	2, // [2:4] is the sub-list for method output_type
+	0, // [0:2] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
@@ -161,7 +249,7 @@ func file_proto_adminpb_upgrade_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_upgrade_proto_rawDesc), len(file_proto_adminpb_upgrade_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

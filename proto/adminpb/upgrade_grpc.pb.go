@@ -21,7 +21,8 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Upgrade_Finalize_FullMethodName = "/flotilla.admin.Upgrade/Finalize"
+	Upgrade_Finalize_FullMethodName  = "/flotilla.admin.Upgrade/Finalize"
+	Upgrade_OpenUsers_FullMethodName = "/flotilla.admin.Upgrade/OpenUsers"
 )
 
 // UpgradeClient is the client API for Upgrade service.
@@ -31,8 +32,12 @@ const (
 // Upgrade is for administrators.
 type UpgradeClient interface {
 	// Finalize raises the cluster version to the highest that the placement driver supports. It fails,
-	// and changes nothing, if any node does not support that version. Repeating it is harmless.
+	// and changes nothing, if any node does not support that version, or if a cluster with
+	// certificates has no access list. Repeating it is harmless.
 	Finalize(ctx context.Context, in *FinalizeRequest, opts ...grpc.CallOption) (*FinalizeReply, error)
+	// OpenUsers returns the users who have called this node since its start, while the cluster had no
+	// access list.
+	OpenUsers(ctx context.Context, in *OpenUsersRequest, opts ...grpc.CallOption) (*OpenUsersReply, error)
 }
 
 type upgradeClient struct {
@@ -53,6 +58,16 @@ func (c *upgradeClient) Finalize(ctx context.Context, in *FinalizeRequest, opts 
 	return out, nil
 }
 
+func (c *upgradeClient) OpenUsers(ctx context.Context, in *OpenUsersRequest, opts ...grpc.CallOption) (*OpenUsersReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OpenUsersReply)
+	err := c.cc.Invoke(ctx, Upgrade_OpenUsers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // UpgradeServer is the server API for Upgrade service.
 // All implementations must embed UnimplementedUpgradeServer
 // for forward compatibility.
@@ -60,8 +75,12 @@ func (c *upgradeClient) Finalize(ctx context.Context, in *FinalizeRequest, opts 
 // Upgrade is for administrators.
 type UpgradeServer interface {
 	// Finalize raises the cluster version to the highest that the placement driver supports. It fails,
-	// and changes nothing, if any node does not support that version. Repeating it is harmless.
+	// and changes nothing, if any node does not support that version, or if a cluster with
+	// certificates has no access list. Repeating it is harmless.
 	Finalize(context.Context, *FinalizeRequest) (*FinalizeReply, error)
+	// OpenUsers returns the users who have called this node since its start, while the cluster had no
+	// access list.
+	OpenUsers(context.Context, *OpenUsersRequest) (*OpenUsersReply, error)
 	mustEmbedUnimplementedUpgradeServer()
 }
 
@@ -74,6 +93,9 @@ type UnimplementedUpgradeServer struct{}
 
 func (UnimplementedUpgradeServer) Finalize(context.Context, *FinalizeRequest) (*FinalizeReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Finalize not implemented")
+}
+func (UnimplementedUpgradeServer) OpenUsers(context.Context, *OpenUsersRequest) (*OpenUsersReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method OpenUsers not implemented")
 }
 func (UnimplementedUpgradeServer) mustEmbedUnimplementedUpgradeServer() {}
 func (UnimplementedUpgradeServer) testEmbeddedByValue()                 {}
@@ -114,6 +136,24 @@ func _Upgrade_Finalize_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Upgrade_OpenUsers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OpenUsersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(UpgradeServer).OpenUsers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Upgrade_OpenUsers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(UpgradeServer).OpenUsers(ctx, req.(*OpenUsersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Upgrade_ServiceDesc is the grpc.ServiceDesc for Upgrade service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -124,6 +164,10 @@ var Upgrade_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Finalize",
 			Handler:    _Upgrade_Finalize_Handler,
+		},
+		{
+			MethodName: "OpenUsers",
+			Handler:    _Upgrade_OpenUsers_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

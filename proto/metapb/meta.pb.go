@@ -1235,7 +1235,7 @@ type NodeDescriptor struct {
 	// Every port for etcd clients, as KEYSPACE=HOST:PORT. The keyspace of etcd_address is empty, so
 	// the list is empty only if the node has no such port or its release lacks this field.
 	EtcdPorts           []string `protobuf:"bytes,11,rep,name=etcd_ports,json=etcdPorts,proto3" json:"etcd_ports,omitempty"`
-	MetricsByPermission *bool    `protobuf:"varint,12,opt,name=metrics_by_permission,json=metricsByPermission,proto3,oneof" json:"metrics_by_permission,omitempty"` // absent if its release lacks that flag
+	MetricsByPermission *bool    `protobuf:"varint,12,opt,name=metrics_by_permission,json=metricsByPermission,proto3,oneof" json:"metrics_by_permission,omitempty"` // always set, for the status of release 0.7.0
 	StoreKeyId          string   `protobuf:"bytes,13,opt,name=store_key_id,json=storeKeyId,proto3" json:"store_key_id,omitempty"`                                   // of the key that seals all its files; empty: not encrypted
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
@@ -2636,7 +2636,7 @@ func (x *QuotaState) GetHistoryBytes() int64 {
 // node.
 type AccessList struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"` // counts changes; 0: no list exists, and every user has full access
+	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"` // counts changes; 0: no list exists
 	Entries       []*AccessEntry         `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`  // by name
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -29,14 +29,15 @@ const (
 func (a *Service) ShowAccess(
 	ctx context.Context, r *adminpb.ShowAccessRequest,
 ) (*adminpb.ShowAccessReply, error) {
-	list, err := a.accessAtDriver(ctx, func(
-		d *placement.Driver, _ time.Duration, reply func(*adminpb.ShowAccessReply, error),
-	) {
-		reply(&adminpb.ShowAccessReply{List: d.Access()}, nil)
-	}, func(ctx context.Context, c adminpb.AccessClient) (*adminpb.ShowAccessReply, error) {
-		return c.ShowAccess(ctx, r)
-	})
+	list, err := a.accessAtDriver(ctx, showAccess,
+		func(ctx context.Context, c adminpb.AccessClient) (*adminpb.ShowAccessReply, error) {
+			return c.ShowAccess(ctx, r)
+		})
 	return a.visibleAccess(ctx, list.GetList(), err)
+}
+
+func showAccess(d *placement.Driver, _ time.Duration, reply func(*adminpb.ShowAccessReply, error)) {
+	reply(&adminpb.ShowAccessReply{List: d.Access()}, nil)
 }
 
 // visibleAccess returns the part of an access list that the caller may see.
@@ -73,6 +74,9 @@ func (a *Service) ChangeAccess(
 			d *placement.Driver, _ time.Duration, reply func(*adminpb.ShowAccessReply, error),
 		) {
 			d.ChangeAccess(func(old *metapb.AccessList) (*metapb.AccessList, error) {
+				if err := access.CheckVersion(r.GetChanges(), d.Version()); err != nil {
+					return nil, err
+				}
 				return access.Change(old, c.User(), r.GetChanges(), time.Now().UnixMilli())
 			}, func(l *metapb.AccessList, err error) {
 				reply(&adminpb.ShowAccessReply{List: l}, accessError(err))

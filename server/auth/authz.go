@@ -108,7 +108,7 @@ func authorize(req any, perms *access.Set) error {
 	case perms.Unknown():
 		return status.Error(codes.Unavailable, "the node has not loaded user permissions since it started: retry, or if the cluster has lost its quorum, run the command on a node's machine, with the node's certificate")
 	}
-	return status.Errorf(codes.PermissionDenied, "user %q is not a cluster administrator: \"flotilla access ls\" shows your permissions", perms.Name())
+	return status.Errorf(codes.PermissionDenied, "user %q is not a cluster administrator: to change that, run \"flotilla access grant %s admin --all\" with the certificate of an administrator or a node", perms.Name(), perms.Name())
 }
 
 // NodesOnly reports whether only nodes may make a call.

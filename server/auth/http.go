@@ -19,11 +19,10 @@ import (
 const tlsHandshakeRecord = 0x16
 
 // HTTPListener wraps ln so that it requires a client certificate, unless TLS is off or OpenHTTP is
-// set. With MetricsByPermission, an open port accepts TLS too: probes have no certificate, but a
-// scraper needs one.
+// set. An open port accepts TLS too: probes have no certificate, but a scraper needs one.
 func (m *Manager) HTTPListener(ln net.Listener) net.Listener {
 	switch {
-	case m.Identity == nil, m.openHTTP && !m.metricsByPermission:
+	case m.Identity == nil:
 		return ln
 	case m.openHTTP:
 		return optionalTLSListener{ln, withoutHTTP2(m.Identity.Server())}
@@ -41,7 +40,7 @@ func HTTPConnContext(ctx context.Context, c net.Conn) context.Context {
 // HTTPPermissions returns the permissions that limit what a caller of the HTTP port sees, or nil if
 // nothing does. It looks them up for each request, because scrapers keep their connections.
 func (m *Manager) HTTPPermissions(r *http.Request) *access.Set {
-	if !m.metricsByPermission {
+	if m.Identity == nil {
 		return nil
 	}
 	state := r.TLS

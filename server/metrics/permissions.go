@@ -12,9 +12,14 @@ func (e Emitter) For(perms *access.Set) Emitter {
 	return e
 }
 
+// MaySeeKeyspace reports whether a caller may see the metrics of a keyspace.
+func MaySeeKeyspace(perms *access.Set, name string) bool {
+	return perms.AllMetrics() || perms.Keyspace(name)&access.Read != 0
+}
+
 // ShowsKeyspace reports whether the caller may see a keyspace.
-func (e Emitter) ShowsKeyspace(name string) bool { return e.perms.Keyspace(name)&access.Read != 0 }
+func (e Emitter) ShowsKeyspace(name string) bool { return MaySeeKeyspace(e.perms, name) }
 
 func (e Emitter) showsPrefix(prefix []byte) bool {
-	return e.perms.Span(rules.Span(prefix))&access.Read != 0
+	return e.perms.AllMetrics() || e.perms.Span(rules.Span(prefix))&access.Read != 0
 }

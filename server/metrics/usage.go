@@ -34,7 +34,7 @@ func (e Emitter) prefixes(all []*adminpb.PrefixUsage) {
 // Users emits the figures of flotilla clients --by user, for the users that are listed first.
 func (e Emitter) Users(all []*activitypb.UserTraffic) {
 	all = slices.DeleteFunc(slices.Clone(all), func(u *activitypb.UserTraffic) bool {
-		return !activity.MaySeeUser(e.perms, u.GetUser())
+		return !e.perms.AllMetrics() && !activity.MaySeeUser(e.perms, u.GetUser())
 	})
 	for _, u := range all[:min(len(all), MaxUsers)] {
 		user := Label{"user", u.GetUser()}

@@ -34,9 +34,12 @@ func TestPermissionsThroughTheCLI(t *testing.T) {
 		code       int
 		says       string
 	}{
-		{"ann", "put b/k v", 0, ""},
-		{"ann", "access ls", 0, "every user has full access"},
-		{"root", "access grant ann read app/", 0, "access control is now enabled"},
+		{"root", "put b/k v", 0, ""},
+		{"ann", "get b/k", 7, "flotilla access grant ann"},
+		{"ann", "access token ann", 7, "not a cluster administrator"},
+		{"root", "access grant bob read app/ --also ann", 0, "OK"},
+		{"root", "access grant prometheus metrics", 0, "OK"},
+		{"root", "access grant prometheus metrics app/", 1, "omit the prefix"},
 		{"ann", "put app/k v", 7, "permission denied"},
 		{"root", "access grant role:writers write app/", 0, "OK"},
 		{"root", "access grant ann role:writers", 0, "OK"},
@@ -48,7 +51,7 @@ func TestPermissionsThroughTheCLI(t *testing.T) {
 		{"ann", "access grant ann admin --all", 7, "permission denied"},
 		{"root", "access revoke root admin --all", 1, "no cluster administrator would remain"},
 		{"root", "access grant ann read", 2, "--all"},
-		{"root", "access grant ann fly app/", 2, "read, write or admin"},
+		{"root", "access grant ann fly app/", 2, "read, write, admin or metrics"},
 		{"ann", "access ls", 0, "role:writers"},
 		{"root", "access ls -o json", 0, `"prefix":"app/"`},
 		{"root", "etcd create orders", 0, ""},

@@ -255,15 +255,17 @@ func TestTheLogHoldsEveryKindOfRow(t *testing.T) {
 	c.Wrapper = append([]string{"env"}, env...)
 	c.StartAll()
 	b := withBackup(c, env...)
-	a := b.startAgent()
+	b.Flotilla("backup", "run", "--once", "--user", "ann").ExpectLine(t, 7, "administrator")
+	a := b.startAgent("--user", "ann")
+	a.AwaitLog("not a cluster administrator", wait.Timeout)
+	b.succeed("access grant ann admin --all")
 	c.awaitHold(a)
 	for _, line := range []string{
-		"access grant ann read --all", "etcd create one --replicas 1", "etcd create two", "etcd rm two",
+		"access grant bob read --all", "etcd create one --replicas 1", "etcd create two", "etcd rm two",
 		"put a 1", "put b 2", "del a", "ranges split --at b",
 	} {
 		b.succeed(line)
 	}
-	b.Flotilla("backup", "run", "--user", "ann").ExpectLine(t, 7, "administrator")
 	cl, err := client.Open(t.Context(), c.Endpoints(), client.WithCertificate(certs, "root"))
 	if err != nil {
 		t.Fatal(err)

@@ -61,6 +61,7 @@ func (m *machine) send(dir, names string, to *machine, toDir string) {
 func (m *machine) configureAgent(ca *machine, backup string) {
 	ca.run("flotilla cert client --out agent/certs backup")
 	ca.send("agent", "certs", m, agentHome)
+	m.run("flotilla access grant backup admin --all")
 	m.run(fmt.Sprintf(`chown -R flotilla-backup: %s
 printf '%%s\n' FLOTILLA_ENDPOINTS=%s:7001 FLOTILLA_BACKUP=%[1]s/%[3]s \
   FLOTILLA_BACKUP_KEY=%[1]s/backup.key >>/etc/flotilla/backup.env`, agentHome, m.address, backup))

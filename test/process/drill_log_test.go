@@ -74,10 +74,10 @@ func newDrillLog(d *drill) *drillLog {
 // connect opens clients of the current site.
 func (l *drillLog) connect() {
 	d := l.d
-	cl, err := client.Open(d.t.Context(), d.Endpoints(), client.WithCertificate(d.clientCerts(), "ann"))
+	cl, err := client.Open(d.t.Context(), d.Endpoints(), client.WithCertificate(d.clientCerts(), "root"))
 	d.must(err)
 	d.t.Cleanup(func() { _ = cl.Close() })
-	id, err := certs.LoadClient(d.clientCerts(), "ann")
+	id, err := certs.LoadClient(d.clientCerts(), "root")
 	d.must(err)
 	l.client, l.etcd = cl, nil
 	for _, at := range d.etcd {

@@ -112,7 +112,7 @@ func (d *drill) logf(format string, args ...any) {
 	d.t.Logf("%5.1f %s", time.Since(d.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
-func (d *drill) clientCerts() string { return filepath.Join(d.certs, "ann") }
+func (d *drill) clientCerts() string { return filepath.Join(d.certs, "root") }
 
 // env returns the variables of a command that uses a directory of certificates.
 func (d *drill) env(certs string) []string {
@@ -132,7 +132,7 @@ func (d *drill) createSite() {
 	d.wantCode(0, "cert", "create-ca")
 	d.wantCode(0, "cert", "node", "127.0.0.1",
 		drillKeyspace+".keyspace", importedKeyspace+".keyspace", exportedKeyspace+".keyspace")
-	d.wantCode(0, "cert", "client", "ann", "--out", d.clientCerts())
+	d.wantCode(0, "cert", "client", "root", "--out", d.clientCerts())
 	for _, p := range d.Nodes {
 		d.replaceDisk(p)
 		d.start(p)

@@ -356,7 +356,7 @@ func TestOnePortServesUsersWithACertificate(t *testing.T) {
 	quick(t)
 	dir := filepath.Join(t.TempDir(), "certs")
 	c := newCluster(t, 3, "--certs", dir)
-	for _, line := range []string{"create-ca", "node 127.0.0.1", "client ann"} {
+	for _, line := range []string{"create-ca", "node 127.0.0.1", "client root"} {
 		args := append([]string{"cert", "--certs", dir}, strings.Fields(line)...)
 		if r := c.Run("", "flotilla", args...); r.Code != 0 {
 			t.Fatalf("%s: %s", line, r.Stderr)
@@ -365,8 +365,8 @@ func TestOnePortServesUsersWithACertificate(t *testing.T) {
 	c.Wrapper = []string{"env", "FLOTILLA_CERTS=" + dir} // applies to CLI commands
 	c.StartAll()
 	c.spread()
-	ann := client.WithCertificate(dir, "ann")
-	useAllFeatures(t, c.outsideWith(true, []*port{forward(t, c.Nodes[1].Listen)}, nil, ann), "ann")
+	root := client.WithCertificate(dir, "root")
+	useAllFeatures(t, c.outsideWith(true, []*port{forward(t, c.Nodes[1].Listen)}, nil, root), "root")
 }
 
 // advertised makes each node advertise a forwarded port to clients.

@@ -33,14 +33,22 @@ func startRestoreRig(t *testing.T, dir string, users ...string) *restoreRig {
 	if len(users) > 0 {
 		r.certs = filepath.Join(t.TempDir(), "certs")
 		r.Nodes[0].Flags = append(r.Nodes[0].Flags, "--certs", r.certs)
-		r.Wrapper = append(r.Wrapper, "FLOTILLA_CERTS="+r.certs, "FLOTILLA_USER="+users[0])
+		r.Wrapper = append(r.Wrapper, "FLOTILLA_CERTS="+r.certs, "FLOTILLA_USER=root")
 		r.ok("cert create-ca")
 		r.ok("cert node 127.0.0.1")
+		if users[0] != "root" {
+			r.ok("cert client root")
+		}
 		for _, user := range users {
 			r.ok("cert client " + user)
 		}
 	}
 	r.StartAll()
+	if len(users) > 0 && users[0] != "root" {
+		r.ok("access grant " + users[0] + " admin --all")
+		r.Wrapper = append(r.Wrapper, "FLOTILLA_USER="+users[0])
+		r.ok("access remove root")
+	}
 	if len(users) > 0 {
 		r.admin = r.connect(client.WithCertificate(r.certs, users[0]))
 	} else {

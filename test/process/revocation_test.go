@@ -20,14 +20,14 @@ func TestARevocationReachesAStandbyAndARestoredCluster(t *testing.T) {
 		tool.wantCode(0, append(append([]string{"cert"}, args...), "--certs", in("ca"))...)
 	}
 	cert("create-ca")
-	for _, user := range []string{"ann", "bob", "eve"} {
+	for _, user := range []string{"root", "bob", "eve"} {
 		cert("client", user, "--out", in(user))
 	}
 	// Each node has a directory of its own.
 	start := func(nodes ...string) *pairedSite {
 		s := &pairedSite{cluster: newCluster(t, 0), t: t}
 		s.env = []string{
-			"FLOTILLA_CERTS=" + in("ann"), "FLOTILLA_BACKUP=" + in("backup"), "FLOTILLA_BACKUP_KEY=" + in("key"),
+			"FLOTILLA_CERTS=" + in("root"), "FLOTILLA_BACKUP=" + in("backup"), "FLOTILLA_BACKUP_KEY=" + in("key"),
 		}
 		for _, name := range nodes {
 			cert("node", "127.0.0.1", "--out", in(name))
@@ -42,6 +42,7 @@ func TestARevocationReachesAStandbyAndARestoredCluster(t *testing.T) {
 		a.wantCode(0, "cert", "revoke", in(revoked+"/client."+revoked+".crt"), "--certs", in("a"))
 		a.wantCode(0, "backup", "run", "--once", "--every", "1h")
 	}
+	a.wantCode(0, "access", "grant", "eve", "admin", "--all")
 	a.wantCode(0, "backup", "init")
 	a.wantCode(0, "backup", "run", "--once", "--every", "1h")
 	follower := b.spawn("standby", "run")

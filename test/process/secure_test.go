@@ -17,7 +17,7 @@ func TestARunningClusterEnablesTLS(t *testing.T) {
 	c := newCluster(t, 3)
 	c.StartAll()
 	dir := filepath.Join(t.TempDir(), "certs")
-	for _, line := range []string{"create-ca", "node 127.0.0.1", "client ann"} {
+	for _, line := range []string{"create-ca", "node 127.0.0.1", "client root"} {
 		args := append([]string{"cert", "--certs", dir}, strings.Fields(line)...)
 		if r := c.Run("", "flotilla", args...); r.Code != 0 {
 			t.Fatalf("%s: %s", line, r.Stderr)
@@ -42,16 +42,16 @@ func TestARunningClusterEnablesTLS(t *testing.T) {
 			return append(flags, "--certs", dir, "--accept-plaintext")
 		})
 	}
-	ann, err := client.Open(t.Context(), c.Endpoints(), client.WithCertificate(dir, "ann"))
+	root, err := client.Open(t.Context(), c.Endpoints(), client.WithCertificate(dir, "root"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = ann.Close() })
+	t.Cleanup(func() { _ = root.Close() })
 	if failed := plain.fails.Load(); failed != 0 {
 		t.Errorf("%d writes failed without TLS", failed)
 	}
-	plain.verify(t, ann)
-	secure := startBackgroundWriters(c, ann, 4)
+	plain.verify(t, root)
+	secure := startBackgroundWriters(c, root, 4)
 	for _, p := range c.Nodes {
 		restart(p, secure, func(flags []string) []string {
 			return slices.DeleteFunc(flags, func(f string) bool { return f == "--accept-plaintext" })
@@ -63,5 +63,5 @@ func TestARunningClusterEnablesTLS(t *testing.T) {
 	if failed := secure.fails.Load(); failed != 0 {
 		t.Errorf("%d writes failed with certificates", failed)
 	}
-	secure.verify(t, ann)
+	secure.verify(t, root)
 }

@@ -133,7 +133,7 @@ func TestShippedArm64BinariesWorkBesideAmd64(t *testing.T) {
 	}
 	c.wantCode(0, "cert", "create-ca")
 	c.wantCode(0, "cert", "node", "127.0.0.1")
-	c.wantCode(0, "cert", "client", "ann")
+	c.wantCode(0, "cert", "client", "root")
 	start := func(binaries ...string) {
 		for i, n := range c.Nodes {
 			n.Kill()

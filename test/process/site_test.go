@@ -46,7 +46,7 @@ type pairedSite struct {
 // startSites starts two sites that share a CA and a backup key. Without s3, they use directories.
 func startSites(t *testing.T, nodes int, s3 *s3test.Server, flags ...string) (a, b *pairedSite) {
 	dir := t.TempDir()
-	ca, admin := filepath.Join(dir, "certs"), filepath.Join(dir, "ann")
+	ca, admin := filepath.Join(dir, "certs"), filepath.Join(dir, "root")
 	start := func(name string) *pairedSite {
 		s := &pairedSite{cluster: newCluster(t, 0), t: t, backup: filepath.Join(dir, name)}
 		s.env = []string{"FLOTILLA_CERTS=" + admin, "FLOTILLA_BACKUP_KEY=" + filepath.Join(dir, "key")}
@@ -60,14 +60,14 @@ func startSites(t *testing.T, nodes int, s3 *s3test.Server, flags ...string) (a,
 		if name == "a" {
 			s.wantCode(0, "cert", "create-ca", "--certs", ca)
 			s.wantCode(0, "cert", "node", "127.0.0.1", "--certs", ca)
-			s.wantCode(0, "cert", "client", "ann", "--out", admin, "--certs", ca)
+			s.wantCode(0, "cert", "client", "root", "--out", admin, "--certs", ca)
 		}
 		s.Wrapper = append([]string{"env"}, s.env...)
 		s.StartAll()
 		s.wantCode(0, "backup", "init", "--backup", s.backup)
-		id, err := certs.LoadClient(admin, "ann")
+		id, err := certs.LoadClient(admin, "root")
 		s.must(err)
-		s.db, err = client.Open(t.Context(), s.Endpoints(), client.WithCertificate(admin, "ann"))
+		s.db, err = client.Open(t.Context(), s.Endpoints(), client.WithCertificate(admin, "root"))
 		s.must(err)
 		s.etcd, err = grpc.NewClient("passthrough:///"+etcd[0],
 			grpc.WithTransportCredentials(credentials.NewTLS(id.Client())))
@@ -243,7 +243,7 @@ func (l *siteLog) putEtcd(ctx context.Context, s *pairedSite) {
 // lock takes a lock and a lease, and holds them for most of the time. At the end it abandons them.
 func (l *siteLog) lock(ctx context.Context, s *pairedSite) {
 	db, err := client.Open(ctx, s.Endpoints(),
-		client.WithCertificate(strings.TrimPrefix(s.env[0], "FLOTILLA_CERTS="), "ann"))
+		client.WithCertificate(strings.TrimPrefix(s.env[0], "FLOTILLA_CERTS="), "root"))
 	if err != nil {
 		return
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
-// standbyPage follows docs/operate/standby.md as the user ann, and waits where its text says to.
+// standbyPage follows docs/operate/standby.md as the user root, and waits where its text says to.
 // It stands in for systemd, whose services run as the user backup.
 type standbyPage struct {
 	t            *testing.T
@@ -25,6 +25,7 @@ func TestTheStandbyPage(t *testing.T) {
 	a, b := startSites(t, 1, nil)
 	b.must(os.RemoveAll(b.backup))
 	a.wantCode(0, "access", "grant", "bob", "read", "touch")
+	a.wantCode(0, "access", "grant", "backup", "admin", "--all")
 	bob := a.user("bob")
 	a.backUp()
 	dir := t.TempDir()

@@ -83,6 +83,9 @@ func TestARollingUpgradeAndItsRollbackAreStrictlySerializable(t *testing.T) {
 			step(p, executable)
 		}
 	}
+	wantWords(t, c.wantCode(0, "status"), "every certificate has full access", "access grant USER metrics")
+	c.Flotilla("upgrade", "finalize").ExpectLine(t, 1, `["root"]`)
+	c.wantCode(0, "access", "grant", "root", "admin", "--all")
 	c.wantCode(0, "upgrade", "finalize")
 
 	noError(t, checker.Process.Signal(syscall.SIGINT))

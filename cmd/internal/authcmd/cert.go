@@ -105,8 +105,10 @@ func certClientCommand(a *cli.App) *cobra.Command {
 	var days int
 	var out string
 	cmd := &cobra.Command{
-		Use:     "client NAME",
-		Short:   "Create a user certificate",
+		Use:   "client NAME",
+		Short: "Create a user certificate",
+		Long: `Create a user certificate. The user has no permissions until you run flotilla access grant, except
+that root is the administrator of a new cluster.`,
 		Example: "  flotilla cert client --out for-ann ann",
 		Args:    cli.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {

@@ -37,16 +37,16 @@ func fetchStatus(ctx context.Context, a *cli.App, c *client.Client) (s statusRep
 			s.Traffic, observed = &traffic{top.Total, top.Coverage, top.WindowSeconds}, top.Findings
 		}
 	})
-	shared := false
-	wg.Go(func() { shared = health.SharedByTeams(limited, c) })
+	var users health.Access
+	wg.Go(func() { users = health.FetchAccess(limited, c) })
 	if s.Report, _, err = fetchReport(ctx, a, c, true); err != nil {
 		cancel()
 	}
 	if wg.Wait(); err == nil && s.Traffic != nil {
 		s.Report = s.With(observed, s.Traffic.Answered...)
 	}
-	if err == nil && shared {
-		s.NoteOpenMetrics()
+	if err == nil {
+		s.AddAccess(users)
 	}
 	return s, err
 }

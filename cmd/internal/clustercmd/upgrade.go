@@ -30,7 +30,8 @@ flotilla status names the oldest release that they can go back to.`,
 		Long: `Enable all stored formats of the release that the nodes run. Releases without those formats then
 refuse the nodes' data directories. This cannot be undone.
 
-All nodes must be live and run the same release. Repeating the command is harmless.`,
+All nodes must be live and run the same release, and a cluster with certificates must have an
+access list. Repeating the command is harmless.`,
 		Example: "  flotilla upgrade finalize",
 		Args:    cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {

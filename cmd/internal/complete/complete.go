@@ -143,7 +143,7 @@ func fixedValues(r Request, kind string) (all []Candidate) {
 	case kind == "CERTIFICATE":
 		words = certificateUsers(r.Cmd)
 	case kind == "PERMISSIONS":
-		words = []string{"read", "write", "admin"}
+		words = []string{"read", "write", "admin", "metrics"}
 	case r.Flag == nil:
 		words = r.Cmd.ValidArgs
 	case r.Flag.Value.Type() == "bool":
