@@ -296,15 +296,15 @@ func TestAPITokensAndRevocation(t *testing.T) {
 // records.
 func TestAPICallsAreLimitedAndCounted(t *testing.T) {
 	t.Parallel()
-	r, _, _ := secured(t, map[string]access.Permissions{"a/": access.Read | access.Write}, withAPI,
+	r, root, _ := secured(t, map[string]access.Permissions{"a/": access.Read | access.Write}, withAPI,
 		func(cfg *Config) { cfg.UserRate = 1 })
 	c := r.apiAs(t, "ann")
-	s, err := c.CreateSession(t.Context(), &apipb.CreateSessionRequest{TtlMs: 60_000})
-	noErrors(t, err)
+	// Like a session from before the upgrade, it has no owner. Creating one would use up ann's rate.
+	noErrors(t, errOf(friend.Of(root).Do(t.Context(), &kv.Request{Verb: kv.VerbPut, Key: kv.SessionKey(7)})))
 	many := &apipb.ReadRequest{Keys: keysOf(strings.Fields(strings.Repeat("a/k ", 1000))...)}
 	noErrors(t, errOf(c.Read(t.Context(), many))) // as costly as 1,000 gets
 	r.apiAs(t, "ann").expect(429, "GET", "/v1/keys/a/k", "")
-	noErrors(t, errOf(c.KeepAlive(t.Context(), &apipb.SessionRequest{Session: s.Session})))
+	noErrors(t, errOf(c.KeepAlive(t.Context(), &apipb.SessionRequest{Session: 7})))
 	all, _ := r.n.api.Stats()
 	if got := fmt.Sprint(all[0].Method, all[0].Codes); got != "Readmap[OK:1 OVERLOADED:1]" {
 		t.Errorf("the metrics have %s", got)

@@ -84,7 +84,8 @@ func sessionEndCommand(a *cli.App) *cobra.Command {
 		Short: "End sessions immediately and delete their attached keys",
 		Long: `End sessions immediately, as if their clients had closed them. Use this when an unresponsive client
 holds a lock and you cannot wait for its TTL to expire. The client finds out at its next keep-alive,
-and may keep working until then. The exit code is 3 if a session does not exist.
+and may keep working until then. Only an administrator may end the session of another user. The exit
+code is 3 if a session does not exist.
 
 SESSION is hexadecimal, as flotilla session ls prints it, or decimal, as the public API does.`,
 		Example: `  flotilla session ls
