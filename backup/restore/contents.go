@@ -355,11 +355,12 @@ func (c *contents) userKeys(ctx context.Context, result *Result, forSessions boo
 	}
 	keys := c.attached.Mark(ctx, read(ctx, c.o.userSpan()), func(id uint64, row rows.Row) error {
 		if result.LeftOut++; forSessions {
-			return c.bySession.Add(rows.Row{Key: kv.AttachedKey(id, row.Key), Value: row.Value})
+			key := kv.AttachedKey(id, row.Key)
+			return c.bySession.Add(rows.Row{Key: key, Value: row.Value, Marks: row.Marks})
 		}
 		return nil
 	})
-	u := &userKeys{Iterator: keys, contents: c, result: result}
+	u := &userKeys{Iterator: keys, contents: c, result: result, locks: forSessions}
 	if c.o.As != "" {
 		u.from, u.to = c.o.internalPrefix(), c.o.Destination().internalPrefix()
 	}
@@ -373,6 +374,7 @@ type userKeys struct {
 	result   *Result
 	from, to []byte
 	key      []byte
+	locks    bool // the keys of locks are restored, which needs their sessions
 }
 
 // Next implements rows.Iterator.
@@ -381,6 +383,7 @@ func (u *userKeys) Next() (rows.Row, error) {
 	if err != nil {
 		return row, err
 	}
+	row.Deleted = row.Deleted || row.Marks.OfLock() && !u.locks
 	row.Expiry = u.contents.scale.expiry(row, u.contents.At)
 	if u.to != nil {
 		u.key = append(append(u.key[:0], u.to...), bytes.TrimPrefix(row.Key, u.from)...)

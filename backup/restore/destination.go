@@ -48,7 +48,12 @@ func (r *run) checkEmpty(ctx context.Context) error {
 	if r.standby != nil {
 		remedy = "check --endpoints, or add --replace to overwrite everything"
 	}
-	row, err := r.cluster.first(ctx, to.userSpan())
+	span := to.userSpan()
+	row, err := r.cluster.first(ctx, span)
+	for err == nil && row.Marks.OfLock() && !to.Everything() { // such a restore leaves locks alone
+		span.Start = append(slices.Clip(row.Key), 0)
+		row, err = r.cluster.first(ctx, span)
+	}
 	if err != nil {
 		return err
 	}

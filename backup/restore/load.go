@@ -47,7 +47,7 @@ func (r *run) loadKeys(ctx context.Context) error {
 	counts, err := bulk.Load(ctx, r.cluster.Raw(), expired, bulk.LoadOptions{
 		Start: span.Start, End: span.End, Replace: r.o.Replace, DryRun: r.o.DryRun,
 		Keep:      func(row rows.Row) bool { return keep && row.Deleted },
-		KeepAfter: keepAfter, Timeout: r.cluster.Timeout, Meter: meter,
+		KeepAfter: keepAfter, Locks: r.o.Everything(), Timeout: r.cluster.Timeout, Meter: meter,
 		Progress: func(c bulk.Counts) { r.progress(min(c.Bytes, r.contents.keyBytes)) },
 	})
 	r.result.Written, r.result.Unchanged = counts.Written, counts.Unchanged

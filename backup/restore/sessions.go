@@ -90,7 +90,7 @@ func (r *run) writeSessions(parent context.Context) error {
 			s = r.beginSession(id, row)
 			r.result.Sessions++
 		case s != nil:
-			if err := r.attach(ctx, s, key, row.Value); err != nil {
+			if err := r.attach(ctx, s, key, row); err != nil {
 				return cmp.Or(group.Wait(), err)
 			}
 			r.result.SessionKeys++
@@ -127,13 +127,14 @@ func (r *run) beginSession(id uint64, row rows.Row) *session {
 // attach adds a key and its attachment to the same transaction, which gives them the same version.
 // If a large session expires between two transactions, its leader still finds the later
 // attachments, and has their keys deleted.
-func (r *run) attach(ctx context.Context, s *session, key, value []byte) error {
+func (r *run) attach(ctx context.Context, s *session, key []byte, row rows.Row) error {
 	if s.bytes >= sessionTxnBytes || len(s.ops)+2 >= client.MaxTxnKeys {
 		if err := r.commitSession(ctx, s); err != nil {
 			return err
 		}
 	}
-	s.ops = append(s.ops, kv.Op{Key: bytes.Clone(key), Value: append([]byte{}, value...)},
+	value, marks := append([]byte{}, row.Value...), row.Marks|rows.MarkSession
+	s.ops = append(s.ops, kv.Op{Key: bytes.Clone(key), Value: value, Marks: marks},
 		kv.Op{Key: kv.AttachedKey(s.id, key), Value: []byte{}})
 	s.bytes += 2*len(key) + len(value)
 	return nil

@@ -230,6 +230,9 @@ func (b *batch) add(row rows.Row) error {
 		r.Verb, r.Flags, r.Value = kv.VerbPut, kv.FlagBlind, append([]byte{}, row.Value...)
 		r.Lifetime = kv.Until(b.scale.expiry(row, b.end))
 	}
+	if row.Marks.OfLock() {
+		r.Flags |= kv.FlagMarkLock
+	}
 	if row.Key[0] == kv.UserPrefix && !row.Deleted {
 		m, err := b.attached.Find(b.ctx, row.Key, row.Timestamp)
 		if err != nil {
@@ -238,7 +241,7 @@ func (b *batch) add(row rows.Row) error {
 		if m.Attached {
 			both := &session{saved: m.Session, ops: []kv.Op{
 				{Key: kv.AttachedKey(m.Session, r.Key), Value: []byte{}},
-				{Key: r.Key, Value: r.Value, Lifetime: r.Lifetime},
+				{Key: r.Key, Value: r.Value, Lifetime: r.Lifetime, Marks: row.Marks},
 			}}
 			writer := &run{o: &b.o, cluster: b.cluster}
 			b.group.Go(func() error { return writer.commitSession(b.ctx, both) })

@@ -57,13 +57,15 @@ func (p *promotion) changeSessionIDs(parent context.Context) error {
 // session. Its attachments then apply to no key, and the nodes clean them up.
 func (r *run) moveSession(ctx context.Context, s *session, attached []rows.Row) error {
 	get := func(ctx context.Context, a rows.Row) (*kv.Response, error) {
-		return r.cluster.do(ctx, &kv.Request{Verb: kv.VerbGet, Key: a.Key})
+		end := append(bytes.Clone(a.Key), 0) // unlike a get, a scan returns the marks
+		return r.cluster.do(ctx, &kv.Request{Verb: kv.VerbScan, Key: a.Key, End: end, Limit: 1})
 	}
 	for some := range slices.Chunk(attached, callsInFlight) {
 		now, err := inParallel(ctx, some, get)
 		for i := 0; i < len(now) && err == nil; i++ {
-			if now[i].Code == kv.CodeOK && now[i].Timestamp == some[i].Timestamp {
-				err = r.attach(ctx, s, some[i].Key, now[i].Value)
+			if got := now[i].Rows; len(got) > 0 && got[0].Version == some[i].Timestamp {
+				row := rows.Row{Value: got[0].Value, Marks: got[0].Marks}
+				err = r.attach(ctx, s, some[i].Key, row)
 			}
 		}
 		if err != nil {

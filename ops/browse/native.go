@@ -64,7 +64,8 @@ func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []
 		}
 		at = client.AtVersion(client.Version(n.snapshot))
 	}
-	rows := n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit), ops.WithLockKeys())
+	rows := n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit),
+		ops.WithLockKeys())
 	for row, err := range rows {
 		if err != nil {
 			return nil, err
