@@ -54,7 +54,8 @@ func newVerbs() []verb {
 		fill: func(w *write, req *kv.Request) {
 			w.addKey(req, op{
 				value: req.Value, tombstone: deletesIfEqual(req), expect: req.Expect,
-				expected: req.Expected, expectedVersion: req.ExpectedVersion, lifetime: req.Lifetime,
+				expected: req.Expected, expectedVersion: req.ExpectedVersion,
+				lifetime: req.Lifetime,
 			})
 		},
 	}

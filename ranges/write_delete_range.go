@@ -148,7 +148,8 @@ func (p *deletePage) fill(it *mvcc.Iterator, req *kv.Request) error {
 	}
 	size, visits := 0, 0
 	return it.EachNewest(nil, nil, req.Timestamp, func(key, _ []byte, n mvcc.Newest) bool {
-		if len(p.keys)+len(p.tickets) >= limit || visits >= deleteRangeVisits || size >= maxPayloadBytes {
+		keys := len(p.keys) + len(p.tickets)
+		if keys >= limit || visits >= deleteRangeVisits || size >= maxPayloadBytes {
 			p.resume = bytes.Clone(key)
 			return false
 		}

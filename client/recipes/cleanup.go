@@ -179,7 +179,9 @@ func (h *Held) EndSession(ctx context.Context) error {
 // The deletions may take effect in either order. Such a ticket key has no other waiter, and every
 // Check has read it, so its deletion alone releases the lock. One that was attached later may be
 // missing from a Check, and is left to the end of the session.
-func (p *waiter) deleteKeys(ctx context.Context) (gone map[string]uint64, cleaned bool, loss error) {
+func (p *waiter) deleteKeys(
+	ctx context.Context,
+) (gone map[string]uint64, cleaned bool, loss error) {
 	internal := friend.Static[client.Client]()
 	ops := []client.Op{internal.DeleteLockOp(p.key, client.IfVersion(p.taken))}
 	if p.attachedOnJoin {

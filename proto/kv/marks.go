@@ -102,7 +102,9 @@ func WithinLock(start, end []byte) bool {
 
 // MarksOfWrite returns the marks that a leader stores for a write that asks for some. old are those
 // of the key's newest version, and live is set if that is a value.
-func MarksOfWrite(key []byte, asked rows.Marks, deletes bool, old rows.Marks, live bool) rows.Marks {
+func MarksOfWrite(
+	key []byte, asked rows.Marks, deletes bool, old rows.Marks, live bool,
+) rows.Marks {
 	if asked.OfLock() && (key[0] != UserPrefix || !IsLockKey(key)) {
 		asked &^= rows.MarkLock
 	}

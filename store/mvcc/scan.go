@@ -103,7 +103,9 @@ func (p *page) add(key []byte, v *Version) bool {
 	at := len(p.arena)
 	p.arena = append(append(p.arena, key...), value...)
 	mid, end := at+len(key), at+n
-	row := kv.KeyValue{Key: p.arena[at:mid:mid], Version: v.Timestamp, Expiry: v.Expiry, Marks: v.Marks}
+	row := kv.KeyValue{
+		Key: p.arena[at:mid:mid], Version: v.Timestamp, Expiry: v.Expiry, Marks: v.Marks,
+	}
 	if !p.o.KeysOnly {
 		row.Value = p.arena[mid:end:end]
 	}

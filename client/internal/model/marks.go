@@ -14,9 +14,7 @@ func (c *Cluster) refuseLockKeys(ops []kv.Op, out *kv.Response) bool {
 		return o.SparesLock && found && v.Marks.OfLock()
 	})
 	if at >= 0 {
-		*out = kv.Response{
-			ID: out.ID, Code: kv.CodeInvalid, Message: kv.SparedLockMessage, Operation: uint32(at + 1),
-		}
+		out.Code, out.Message, out.Operation = kv.CodeInvalid, kv.SparedLockMessage, uint32(at+1)
 	}
 	return at >= 0
 }
