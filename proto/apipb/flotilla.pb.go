@@ -1676,7 +1676,7 @@ func (x *SessionRequest) GetSession() uint64 {
 
 type Session struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The session's ID. Any user who knows it can keep the session alive.
+	// The session's ID. Only the user who created it, or an administrator, may use it.
 	Session uint64 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The session lasts at least this long after the request was sent. Allow 5% for clock drift.
 	TtlMs         uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
