@@ -125,7 +125,8 @@ func (s *side) compact(revision int64) {
 // disarm makes a source accept writes again after a cutover.
 func (s *side) disarm() {
 	s.t.Helper()
-	_, err := s.Alarm(s.ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE})
+	r := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE}
+	_, err := s.Alarm(s.ctx, r)
 	must(s.t, err)
 }
 

@@ -25,6 +25,7 @@ func redact(reply, req any, perms *access.Set) any {
 	case *adminpb.StatusReply:
 		out := &adminpb.StatusReply{
 			ClusterId: r.GetClusterId(), AnsweredBy: r.GetAnsweredBy(), Ready: r.GetReady(),
+			ClusterVersion: r.GetClusterVersion(),
 		}
 		for _, n := range r.GetNodes() {
 			out.Nodes = append(out.Nodes, &adminpb.NodeStatus{Node: n.GetNode(), Live: n.GetLive()})
