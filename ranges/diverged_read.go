@@ -204,7 +204,7 @@ func (t *Table) unappliedWrites(
 		}
 		copied.applied, copied.term = ids.Index(e.GetIndex()), ids.Term(e.GetTerm())
 	}
-	copied.threshold, copied.mode = logged.threshold, logged.mode
+	copied.threshold, copied.mode, copied.spans = logged.threshold, logged.mode, logged.spans
 	return writes, &copied, nil
 }
 
@@ -238,6 +238,8 @@ func (s *state) applyMetadata(k logentry.Kind, body []byte) (err error) {
 		s.desc.Merge, err = logentry.DecodeMergeMark(body)
 	case logentry.Mode:
 		err = s.applyMode(body)
+	case logentry.ClosedSpan:
+		err = s.applySpan(body)
 	case logentry.GCThreshold:
 		var to hlc.Timestamp
 		to, err = logentry.DecodeThreshold(body)

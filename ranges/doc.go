@@ -23,6 +23,7 @@
 //	split*, merge*           splits by size and load, merges
 //	membership.go            membership changes
 //	snapshot.go              admission of incoming snapshots
+//	mode*                    the cluster's mode, and prefixes that a restore has closed
 //	dormant*                 replicas that are not in memory
 //	handover.go              moving all leaders off a node
 //	diverged*                split-brain detection, loss-of-quorum recovery

@@ -75,8 +75,9 @@ func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Res
 	// A new timestamp is exact (kv.ExactIn): a confirmed mark has no locks, all of its versions are
 	// below the timestamp, and any later leader writes above it.
 	rd.generation = ids.Generation(s.desc.GetGeneration())
-	if s.offline() && req.Epoch == 0 && !rd.isExport() && rd.verb().read != nil {
-		return false // the refusal quotes parts of the mode that the mark lacks
+	if (s.offline() || rd.ts != 0 && s.hides(req.Key, rd.ts)) && req.Epoch == 0 &&
+		!rd.isExport() && rd.verb().read != nil {
+		return false // only the mode and the closed spans, which the mark lacks, can decide
 	}
 	rd.done = func(resp *kv.Response) {
 		view.notifyLoad()

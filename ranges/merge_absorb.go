@@ -71,6 +71,9 @@ func (r *Replica) applyAbsorb(b *store.Batch, next *state, h logentry.Header, bo
 	if next.adoptMode(xs.mode); canary.On(canary.MergeTakesOlderMode) {
 		next.mode = xs.mode
 	}
+	for _, c := range xs.spans {
+		next.spans = next.spans.with(c)
+	}
 	next.grown++
 	r.staged.absorb = &stagedAbsorb{right: x}
 	r.group().SendDelayed()

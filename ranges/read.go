@@ -305,8 +305,8 @@ func (rd *read) clip(d *metapb.RangeDescriptor) *kv.Response {
 }
 
 func (rd *read) answer(resp *kv.Response) {
-	if s := rd.r.state.Load(); s.mode != nil {
-		resp = rd.applyMode(s, resp)
+	if s := rd.r.state.Load(); s.mode != nil || s.spans != nil {
+		resp = rd.applySpans(s, rd.applyMode(s, resp))
 	}
 	if refusal := rd.req.ReserveResponse(resp.DataBytes()); refusal != nil {
 		resp = refusal

@@ -63,7 +63,8 @@ func (rd *read) fromCache() *kv.Response {
 	if !ok || kv.Expired(row.Expiry, rd.ts) && !canary.On(canary.ExpiryIgnoredByCache) {
 		return nil
 	}
-	if rd.below && rd.state.hides(rd.req.Key, row.Version) {
+	if s, key := rd.state, rd.req.Key; rd.below &&
+		(s.hides(key, row.Version) || s.spans.hide(key, nil, row.Version)) {
 		return nil // that version is no valid snapshot
 	}
 	if rd.below {

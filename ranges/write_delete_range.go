@@ -100,7 +100,7 @@ func (d *deleteRange) Granted() {
 		d.end(resp)
 		return
 	}
-	if resp := s.refuseByMode(d.req, d.req.Key); resp != nil {
+	if resp := s.refuseSpanWrite(d.req, d.hold.End); resp != nil {
 		d.endByMode(resp)
 		return
 	}

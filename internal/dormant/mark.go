@@ -47,7 +47,7 @@ type Contents struct {
 	Descriptor *metapb.RangeDescriptor // it has only voters, and is not being merged
 	Stats      *metapb.RangeStats
 	Threshold  hlc.Timestamp
-	// The parts of the range's mode that affect reads.
+	// The range's mode or its closed spans may refuse any read, or those below a timestamp.
 	Offline   bool
 	NotBefore hlc.Timestamp
 }

@@ -53,6 +53,8 @@ type LoadOptions struct {
 	// GC threshold, but a deletion that has been garbage collected cannot be noticed, so such a key
 	// is written.
 	KeepAfter hlc.Timestamp
+	// Epoch, if not 0, is the one with which the caller has closed the span; see ClosePrefix.
+	Epoch hlc.Timestamp
 
 	Parallel int // pages in flight; 0 means 8, or 32 on a long link
 	// Timeout, if not 0, fails the load when a request has been waiting that long and no other page
@@ -281,7 +283,7 @@ func (l *loader) sendAll(ctx context.Context, p *page, parts []probed) error {
 func (l *loader) send(ctx context.Context, p *page, first probed) error {
 	req := &kv.Request{
 		Verb: kv.VerbIngest, Key: p.start, End: first.end, Timestamp: first.ts,
-		ExpectedVersion: l.o.KeepAfter,
+		ExpectedVersion: l.o.KeepAfter, Ticket: uint64(l.o.Epoch),
 	}
 	part := rowsBefore(p.packed, req.End)
 	req.Value = p.packed[:part.packed]

@@ -46,8 +46,14 @@ func walk(
 	return group.Wait()
 }
 
-// toAllRanges sends a request for a span to every range. The calls of each do not overlap.
+// toAllRanges is toRanges for all keys.
 func toAllRanges(ctx context.Context, c ops.Conn, r kv.Request, each func(*kv.Response)) error {
+	r.Key, r.End = []byte{kv.SystemPrefix}, []byte{kv.EndPrefix}
+	return toRanges(ctx, c, r, each)
+}
+
+// toRanges sends a request to every range in its span. The calls of each do not overlap.
+func toRanges(ctx context.Context, c ops.Conn, r kv.Request, each func(*kv.Response)) error {
 	var mu sync.Mutex
 	slots := make(chan struct{}, rangesInFlight) // shared with the nested walks
 	var visit func(ctx context.Context, start, end []byte) error
@@ -71,9 +77,7 @@ func toAllRanges(ctx context.Context, c ops.Conn, r kv.Request, each func(*kv.Re
 		}
 		return nil
 	}
-	return walk(ctx, c, &adminpb.ListRangesRequest{
-		Start: []byte{kv.SystemPrefix}, End: []byte{kv.EndPrefix}, NoWait: true,
-	}, visit)
+	return walk(ctx, c, &adminpb.ListRangesRequest{Start: r.Key, End: r.End, NoWait: true}, visit)
 }
 
 // ClusterNow is Now for all keys.

@@ -315,8 +315,10 @@ type RecoveryPlan struct {
 	Finished  bool                   `protobuf:"varint,5,opt,name=finished,proto3" json:"finished,omitempty"`
 	Spans     []*LostSpan            `protobuf:"bytes,6,rep,name=spans,proto3" json:"spans,omitempty"` // in key order
 	// The command line that finishes the plan. Empty if only release 0.3.0 has handled it.
-	Command       string `protobuf:"bytes,7,opt,name=command,proto3" json:"command,omitempty"`
-	Abandoned     bool   `protobuf:"varint,8,opt,name=abandoned,proto3" json:"abandoned,omitempty"` // with finished: the remaining steps were given up
+	Command   string `protobuf:"bytes,7,opt,name=command,proto3" json:"command,omitempty"`
+	Abandoned bool   `protobuf:"varint,8,opt,name=abandoned,proto3" json:"abandoned,omitempty"` // with finished: the remaining steps were given up
+	// The newest mode of any replica before the recovery took its ranges offline.
+	Mode          *metapb.RangeMode `protobuf:"bytes,9,opt,name=mode,proto3" json:"mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -405,6 +407,13 @@ func (x *RecoveryPlan) GetAbandoned() bool {
 		return x.Abandoned
 	}
 	return false
+}
+
+func (x *RecoveryPlan) GetMode() *metapb.RangeMode {
+	if x != nil {
+		return x.Mode
+	}
+	return nil
 }
 
 // RecoveryBackup names the state of a backup that a recovery writes back.
@@ -939,7 +948,7 @@ const file_proto_adminpb_recovery_proto_rawDesc = "" +
 	"\x06closed\x18\x02 \x01(\x06R\x06closed\x12\x1d\n" +
 	"\n" +
 	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12\x1b\n" +
-	"\tlast_term\x18\x04 \x01(\x04R\blastTerm\"\x93\x02\n" +
+	"\tlast_term\x18\x04 \x01(\x04R\blastTerm\"\xc1\x02\n" +
 	"\fRecoveryPlan\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -949,7 +958,8 @@ const file_proto_adminpb_recovery_proto_rawDesc = "" +
 	"\bfinished\x18\x05 \x01(\bR\bfinished\x12.\n" +
 	"\x05spans\x18\x06 \x03(\v2\x18.flotilla.admin.LostSpanR\x05spans\x12\x18\n" +
 	"\acommand\x18\a \x01(\tR\acommand\x12\x1c\n" +
-	"\tabandoned\x18\b \x01(\bR\tabandoned\"L\n" +
+	"\tabandoned\x18\b \x01(\bR\tabandoned\x12,\n" +
+	"\x04mode\x18\t \x01(\v2\x18.flotilla.meta.RangeModeR\x04mode\"L\n" +
 	"\x0eRecoveryBackup\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x1e\n" +
 	"\n" +
@@ -1022,8 +1032,9 @@ var file_proto_adminpb_recovery_proto_goTypes = []any{
 	(*RebuildReply)(nil),          // 11: flotilla.admin.RebuildReply
 	(*metapb.NodeDescriptor)(nil), // 12: flotilla.meta.NodeDescriptor
 	(*RangeCopy)(nil),             // 13: flotilla.admin.RangeCopy
-	(*SettleAbove)(nil),           // 14: flotilla.admin.SettleAbove
-	(*CopyRow)(nil),               // 15: flotilla.admin.CopyRow
+	(*metapb.RangeMode)(nil),      // 14: flotilla.meta.RangeMode
+	(*SettleAbove)(nil),           // 15: flotilla.admin.SettleAbove
+	(*CopyRow)(nil),               // 16: flotilla.admin.CopyRow
 }
 var file_proto_adminpb_recovery_proto_depIdxs = []int32{
 	2,  // 0: flotilla.admin.SurveyReply.replicas:type_name -> flotilla.admin.SurveyedReplica
@@ -1032,22 +1043,23 @@ var file_proto_adminpb_recovery_proto_depIdxs = []int32{
 	13, // 3: flotilla.admin.SurveyedReplica.copy:type_name -> flotilla.admin.RangeCopy
 	4,  // 4: flotilla.admin.RecoveryPlan.backup:type_name -> flotilla.admin.RecoveryBackup
 	5,  // 5: flotilla.admin.RecoveryPlan.spans:type_name -> flotilla.admin.LostSpan
-	3,  // 6: flotilla.admin.RecordPlanRequest.plan:type_name -> flotilla.admin.RecoveryPlan
-	9,  // 7: flotilla.admin.RebuildRequest.source:type_name -> flotilla.admin.RebuildSource
-	10, // 8: flotilla.admin.RebuildRequest.pieces:type_name -> flotilla.admin.RebuildPiece
-	14, // 9: flotilla.admin.RebuildRequest.above:type_name -> flotilla.admin.SettleAbove
-	15, // 10: flotilla.admin.RebuildRequest.records:type_name -> flotilla.admin.CopyRow
-	0,  // 11: flotilla.admin.Recovery.Survey:input_type -> flotilla.admin.SurveyRequest
-	6,  // 12: flotilla.admin.Recovery.RecordPlan:input_type -> flotilla.admin.RecordPlanRequest
-	8,  // 13: flotilla.admin.Recovery.Rebuild:input_type -> flotilla.admin.RebuildRequest
-	1,  // 14: flotilla.admin.Recovery.Survey:output_type -> flotilla.admin.SurveyReply
-	7,  // 15: flotilla.admin.Recovery.RecordPlan:output_type -> flotilla.admin.RecordPlanReply
-	11, // 16: flotilla.admin.Recovery.Rebuild:output_type -> flotilla.admin.RebuildReply
-	14, // [14:17] is the sub-list for method output_type
-	11, // [11:14] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	14, // 6: flotilla.admin.RecoveryPlan.mode:type_name -> flotilla.meta.RangeMode
+	3,  // 7: flotilla.admin.RecordPlanRequest.plan:type_name -> flotilla.admin.RecoveryPlan
+	9,  // 8: flotilla.admin.RebuildRequest.source:type_name -> flotilla.admin.RebuildSource
+	10, // 9: flotilla.admin.RebuildRequest.pieces:type_name -> flotilla.admin.RebuildPiece
+	15, // 10: flotilla.admin.RebuildRequest.above:type_name -> flotilla.admin.SettleAbove
+	16, // 11: flotilla.admin.RebuildRequest.records:type_name -> flotilla.admin.CopyRow
+	0,  // 12: flotilla.admin.Recovery.Survey:input_type -> flotilla.admin.SurveyRequest
+	6,  // 13: flotilla.admin.Recovery.RecordPlan:input_type -> flotilla.admin.RecordPlanRequest
+	8,  // 14: flotilla.admin.Recovery.Rebuild:input_type -> flotilla.admin.RebuildRequest
+	1,  // 15: flotilla.admin.Recovery.Survey:output_type -> flotilla.admin.SurveyReply
+	7,  // 16: flotilla.admin.Recovery.RecordPlan:output_type -> flotilla.admin.RecordPlanReply
+	11, // 17: flotilla.admin.Recovery.Rebuild:output_type -> flotilla.admin.RebuildReply
+	15, // [15:18] is the sub-list for method output_type
+	12, // [12:15] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_proto_adminpb_recovery_proto_init() }

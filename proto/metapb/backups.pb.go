@@ -313,6 +313,7 @@ type RestoreRecord struct {
 	State         []byte                 `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`             // what the restore needs in order to resume
 	Full          bool                   `protobuf:"varint,6,opt,name=full,proto3" json:"full,omitempty"`              // everything is restored; storing the record sets BackupRecords.restored
 	Refused       bool                   `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`        // a quota has stopped this bulk import, which is only a warning
+	Closed        bool                   `protobuf:"varint,8,opt,name=closed,proto3" json:"closed,omitempty"`          // its keys may be closed to clients; see ClosedSpan
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -396,6 +397,13 @@ func (x *RestoreRecord) GetRefused() bool {
 	return false
 }
 
+func (x *RestoreRecord) GetClosed() bool {
+	if x != nil {
+		return x.Closed
+	}
+	return false
+}
+
 // ModeRecord is the last change of the cluster's mode. The ranges enforce their own copies.
 type ModeRecord struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -416,6 +424,7 @@ type ModeRecord struct {
 	VoidPromotion uint64 `protobuf:"fixed64,12,opt,name=void_promotion,json=voidPromotion,proto3" json:"void_promotion,omitempty"`
 	// The clusters that this one has replaced, newest first. Their clients may continue here.
 	Predecessors  []uint64 `protobuf:"fixed64,13,rep,packed,name=predecessors,proto3" json:"predecessors,omitempty"`
+	UsersFrom     uint64   `protobuf:"fixed64,14,opt,name=users_from,json=usersFrom,proto3" json:"users_from,omitempty"` // the cluster whose users a full restore has last copied
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -539,6 +548,13 @@ func (x *ModeRecord) GetPredecessors() []uint64 {
 		return x.Predecessors
 	}
 	return nil
+}
+
+func (x *ModeRecord) GetUsersFrom() uint64 {
+	if x != nil {
+		return x.UsersFrom
+	}
+	return 0
 }
 
 // StandbyRecord is the progress of a standby. Its timestamps are the primary's, unless noted.
@@ -727,7 +743,7 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"keepMillis\x12\x1f\n" +
 	"\vkeep_weekly\x18\f \x01(\x03R\n" +
 	"keepWeekly\x12!\n" +
-	"\fevery_millis\x18\r \x01(\x03R\veveryMillis\"\xe0\x01\n" +
+	"\fevery_millis\x18\r \x01(\x03R\veveryMillis\"\xf8\x01\n" +
 	"\rRestoreRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x12 \n" +
 	"\vdescription\x18\x02 \x01(\tR\vdescription\x12\x16\n" +
@@ -735,7 +751,8 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"\ttimestamp\x18\x04 \x01(\x06R\ttimestamp\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\fR\x05state\x12\x12\n" +
 	"\x04full\x18\x06 \x01(\bR\x04full\x12\x18\n" +
-	"\arefused\x18\a \x01(\bR\arefused\"\xa2\x04\n" +
+	"\arefused\x18\a \x01(\bR\arefused\x12\x16\n" +
+	"\x06closed\x18\b \x01(\bR\x06closed\"\xc1\x04\n" +
 	"\n" +
 	"ModeRecord\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.flotilla.meta.RecordHeaderR\x06header\x120\n" +
@@ -754,7 +771,9 @@ const file_proto_metapb_backups_proto_rawDesc = "" +
 	"reinstated\x12%\n" +
 	"\x0eseen_promotion\x18\v \x01(\x06R\rseenPromotion\x12%\n" +
 	"\x0evoid_promotion\x18\f \x01(\x06R\rvoidPromotion\x12\"\n" +
-	"\fpredecessors\x18\r \x03(\x06R\fpredecessors\"\x89\x03\n" +
+	"\fpredecessors\x18\r \x03(\x06R\fpredecessors\x12\x1d\n" +
+	"\n" +
+	"users_from\x18\x0e \x01(\x06R\tusersFrom\"\x89\x03\n" +
 	"\rStandbyRecord\x12\x16\n" +
 	"\x06backup\x18\x01 \x01(\tR\x06backup\x12\x1a\n" +
 	"\blocation\x18\x02 \x01(\tR\blocation\x12\x1a\n" +

@@ -974,8 +974,9 @@ type AppliedState struct {
 	Conf        *ConfState             `protobuf:"bytes,7,opt,name=conf,proto3" json:"conf,omitempty"`
 	// Term of the replica's session checkpoint while a leader may still use it, otherwise 0.
 	// Releases without checkpoints drop the field, which invalidates the checkpoint.
-	CheckpointTerm uint64     `protobuf:"varint,8,opt,name=checkpoint_term,json=checkpointTerm,proto3" json:"checkpoint_term,omitempty"`
-	Mode           *RangeMode `protobuf:"bytes,9,opt,name=mode,proto3" json:"mode,omitempty"` // absent until the cluster's mode is first changed
+	CheckpointTerm uint64        `protobuf:"varint,8,opt,name=checkpoint_term,json=checkpointTerm,proto3" json:"checkpoint_term,omitempty"`
+	Mode           *RangeMode    `protobuf:"bytes,9,opt,name=mode,proto3" json:"mode,omitempty"`                                   // absent until the cluster's mode is first changed
+	ClosedSpans    []*ClosedSpan `protobuf:"bytes,10,rep,name=closed_spans,json=closedSpans,proto3" json:"closed_spans,omitempty"` // needs version.ClosedSpans
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1073,6 +1074,82 @@ func (x *AppliedState) GetMode() *RangeMode {
 	return nil
 }
 
+func (x *AppliedState) GetClosedSpans() []*ClosedSpan {
+	if x != nil {
+		return x.ClosedSpans
+	}
+	return nil
+}
+
+// ClosedSpan is a prefix that refuses clients during its restore; see ranges/mode_spans.go.
+type ClosedSpan struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prefix        []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`   // of internal keys
+	Epoch         uint64                 `protobuf:"fixed64,2,opt,name=epoch,proto3" json:"epoch,omitempty"`   // timestamp; identifies and orders the runs of restores
+	After         uint64                 `protobuf:"fixed64,3,opt,name=after,proto3" json:"after,omitempty"`   // timestamp; the restore writes only above it
+	Before        uint64                 `protobuf:"fixed64,4,opt,name=before,proto3" json:"before,omitempty"` // timestamp at or above its last write; 0 until the prefix is reopened
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClosedSpan) Reset() {
+	*x = ClosedSpan{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClosedSpan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClosedSpan) ProtoMessage() {}
+
+func (x *ClosedSpan) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClosedSpan.ProtoReflect.Descriptor instead.
+func (*ClosedSpan) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ClosedSpan) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *ClosedSpan) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ClosedSpan) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *ClosedSpan) GetBefore() uint64 {
+	if x != nil {
+		return x.Before
+	}
+	return 0
+}
+
 // RangeMode is a range's copy of the cluster's mode.
 type RangeMode struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1086,7 +1163,7 @@ type RangeMode struct {
 
 func (x *RangeMode) Reset() {
 	*x = RangeMode{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	mi := &file_proto_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1098,7 +1175,7 @@ func (x *RangeMode) String() string {
 func (*RangeMode) ProtoMessage() {}
 
 func (x *RangeMode) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[9]
+	mi := &file_proto_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1111,7 +1188,7 @@ func (x *RangeMode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeMode.ProtoReflect.Descriptor instead.
 func (*RangeMode) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *RangeMode) GetEpoch() uint64 {
@@ -1156,7 +1233,7 @@ type ConfState struct {
 
 func (x *ConfState) Reset() {
 	*x = ConfState{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[10]
+	mi := &file_proto_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1168,7 +1245,7 @@ func (x *ConfState) String() string {
 func (*ConfState) ProtoMessage() {}
 
 func (x *ConfState) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[10]
+	mi := &file_proto_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1181,7 +1258,7 @@ func (x *ConfState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfState.ProtoReflect.Descriptor instead.
 func (*ConfState) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConfState) GetVoters() []uint64 {
@@ -1243,7 +1320,7 @@ type NodeDescriptor struct {
 
 func (x *NodeDescriptor) Reset() {
 	*x = NodeDescriptor{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[11]
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1332,7 @@ func (x *NodeDescriptor) String() string {
 func (*NodeDescriptor) ProtoMessage() {}
 
 func (x *NodeDescriptor) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[11]
+	mi := &file_proto_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,7 +1345,7 @@ func (x *NodeDescriptor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDescriptor.ProtoReflect.Descriptor instead.
 func (*NodeDescriptor) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeDescriptor) GetNodeId() uint64 {
@@ -1394,7 +1471,7 @@ type RangeFact struct {
 
 func (x *RangeFact) Reset() {
 	*x = RangeFact{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1406,7 +1483,7 @@ func (x *RangeFact) String() string {
 func (*RangeFact) ProtoMessage() {}
 
 func (x *RangeFact) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[12]
+	mi := &file_proto_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1419,7 +1496,7 @@ func (x *RangeFact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeFact.ProtoReflect.Descriptor instead.
 func (*RangeFact) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RangeFact) GetDescriptor_() *RangeDescriptor {
@@ -1538,7 +1615,7 @@ type ReplicaLag struct {
 
 func (x *ReplicaLag) Reset() {
 	*x = ReplicaLag{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1550,7 +1627,7 @@ func (x *ReplicaLag) String() string {
 func (*ReplicaLag) ProtoMessage() {}
 
 func (x *ReplicaLag) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[13]
+	mi := &file_proto_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1563,7 +1640,7 @@ func (x *ReplicaLag) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaLag.ProtoReflect.Descriptor instead.
 func (*ReplicaLag) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReplicaLag) GetReplicaId() uint64 {
@@ -1623,7 +1700,7 @@ type NodeReport struct {
 
 func (x *NodeReport) Reset() {
 	*x = NodeReport{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1635,7 +1712,7 @@ func (x *NodeReport) String() string {
 func (*NodeReport) ProtoMessage() {}
 
 func (x *NodeReport) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[14]
+	mi := &file_proto_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1648,7 +1725,7 @@ func (x *NodeReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReport.ProtoReflect.Descriptor instead.
 func (*NodeReport) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NodeReport) GetNode() *NodeDescriptor {
@@ -1863,7 +1940,7 @@ type Dormancy struct {
 
 func (x *Dormancy) Reset() {
 	*x = Dormancy{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1875,7 +1952,7 @@ func (x *Dormancy) String() string {
 func (*Dormancy) ProtoMessage() {}
 
 func (x *Dormancy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[15]
+	mi := &file_proto_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1888,7 +1965,7 @@ func (x *Dormancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dormancy.ProtoReflect.Descriptor instead.
 func (*Dormancy) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Dormancy) GetLoaded() uint32 {
@@ -1941,7 +2018,7 @@ type CompareMarksRequest struct {
 
 func (x *CompareMarksRequest) Reset() {
 	*x = CompareMarksRequest{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1953,7 +2030,7 @@ func (x *CompareMarksRequest) String() string {
 func (*CompareMarksRequest) ProtoMessage() {}
 
 func (x *CompareMarksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[16]
+	mi := &file_proto_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1966,7 +2043,7 @@ func (x *CompareMarksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareMarksRequest.ProtoReflect.Descriptor instead.
 func (*CompareMarksRequest) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CompareMarksRequest) GetTimestamp() uint64 {
@@ -2024,7 +2101,7 @@ type CompareMarksReply struct {
 
 func (x *CompareMarksReply) Reset() {
 	*x = CompareMarksReply{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2036,7 +2113,7 @@ func (x *CompareMarksReply) String() string {
 func (*CompareMarksReply) ProtoMessage() {}
 
 func (x *CompareMarksReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[17]
+	mi := &file_proto_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2049,7 +2126,7 @@ func (x *CompareMarksReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompareMarksReply.ProtoReflect.Descriptor instead.
 func (*CompareMarksReply) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CompareMarksReply) GetIncarnation() uint64 {
@@ -2101,7 +2178,7 @@ type ScanHold struct {
 
 func (x *ScanHold) Reset() {
 	*x = ScanHold{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2113,7 +2190,7 @@ func (x *ScanHold) String() string {
 func (*ScanHold) ProtoMessage() {}
 
 func (x *ScanHold) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[18]
+	mi := &file_proto_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2126,7 +2203,7 @@ func (x *ScanHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanHold.ProtoReflect.Descriptor instead.
 func (*ScanHold) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ScanHold) GetStart() []byte {
@@ -2172,7 +2249,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2184,7 +2261,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[19]
+	mi := &file_proto_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2197,7 +2274,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Session) GetTtlMillis() uint64 {
@@ -2258,7 +2335,7 @@ type NodeReportReply struct {
 
 func (x *NodeReportReply) Reset() {
 	*x = NodeReportReply{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2270,7 +2347,7 @@ func (x *NodeReportReply) String() string {
 func (*NodeReportReply) ProtoMessage() {}
 
 func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[20]
+	mi := &file_proto_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2283,7 +2360,7 @@ func (x *NodeReportReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeReportReply.ProtoReflect.Descriptor instead.
 func (*NodeReportReply) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *NodeReportReply) GetWantFull() bool {
@@ -2422,7 +2499,7 @@ type QuotaSet struct {
 
 func (x *QuotaSet) Reset() {
 	*x = QuotaSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2434,7 +2511,7 @@ func (x *QuotaSet) String() string {
 func (*QuotaSet) ProtoMessage() {}
 
 func (x *QuotaSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[21]
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2447,7 +2524,7 @@ func (x *QuotaSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaSet.ProtoReflect.Descriptor instead.
 func (*QuotaSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *QuotaSet) GetQuotas() []*Quota {
@@ -2467,7 +2544,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2479,7 +2556,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2492,7 +2569,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Quota) GetPrefix() []byte {
@@ -2522,7 +2599,7 @@ type QuotaStates struct {
 
 func (x *QuotaStates) Reset() {
 	*x = QuotaStates{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2534,7 +2611,7 @@ func (x *QuotaStates) String() string {
 func (*QuotaStates) ProtoMessage() {}
 
 func (x *QuotaStates) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2547,7 +2624,7 @@ func (x *QuotaStates) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaStates.ProtoReflect.Descriptor instead.
 func (*QuotaStates) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *QuotaStates) GetPrefixes() []*QuotaState {
@@ -2576,7 +2653,7 @@ type QuotaState struct {
 
 func (x *QuotaState) Reset() {
 	*x = QuotaState{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2588,7 +2665,7 @@ func (x *QuotaState) String() string {
 func (*QuotaState) ProtoMessage() {}
 
 func (x *QuotaState) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2601,7 +2678,7 @@ func (x *QuotaState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaState.ProtoReflect.Descriptor instead.
 func (*QuotaState) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *QuotaState) GetPrefix() []byte {
@@ -2644,7 +2721,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2656,7 +2733,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2669,7 +2746,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -2700,7 +2777,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2712,7 +2789,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2725,7 +2802,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -2773,7 +2850,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2862,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2875,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -2825,7 +2902,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2837,7 +2914,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2850,7 +2927,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -2877,7 +2954,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2889,7 +2966,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2902,7 +2979,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -2940,7 +3017,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2952,7 +3029,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2965,7 +3042,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -3058,7 +3135,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[31]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3070,7 +3147,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[31]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3083,7 +3160,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Rule) GetName() string {
@@ -3169,7 +3246,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[32]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3181,7 +3258,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[32]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3194,7 +3271,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -3272,7 +3349,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[33]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3284,7 +3361,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[33]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3297,7 +3374,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -3325,7 +3402,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[34]
+	mi := &file_proto_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3337,7 +3414,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[34]
+	mi := &file_proto_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3350,7 +3427,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -3394,7 +3471,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[35]
+	mi := &file_proto_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3406,7 +3483,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[35]
+	mi := &file_proto_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3419,7 +3496,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -3518,7 +3595,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[36]
+	mi := &file_proto_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3530,7 +3607,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[36]
+	mi := &file_proto_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3543,7 +3620,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -3590,7 +3667,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[37]
+	mi := &file_proto_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3602,7 +3679,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[37]
+	mi := &file_proto_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3615,7 +3692,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -3766,7 +3843,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"live_bytes\x18\x06 \x01(\x12R\tliveBytes\x12\x18\n" +
 	"\aintents\x18\a \x01(\x12R\aintents\x12#\n" +
 	"\rgarbage_bytes\x18\b \x01(\x12R\fgarbageBytes\x12\x1a\n" +
-	"\bexpiring\x18\t \x01(\x12R\bexpiring\"\xcb\x02\n" +
+	"\bexpiring\x18\t \x01(\x12R\bexpiring\"\x89\x03\n" +
 	"\fAppliedState\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12/\n" +
@@ -3776,7 +3853,15 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x06closed\x18\x06 \x01(\x06R\x06closed\x12,\n" +
 	"\x04conf\x18\a \x01(\v2\x18.flotilla.meta.ConfStateR\x04conf\x12'\n" +
 	"\x0fcheckpoint_term\x18\b \x01(\x04R\x0echeckpointTerm\x12,\n" +
-	"\x04mode\x18\t \x01(\v2\x18.flotilla.meta.RangeModeR\x04mode\"\x81\x01\n" +
+	"\x04mode\x18\t \x01(\v2\x18.flotilla.meta.RangeModeR\x04mode\x12<\n" +
+	"\fclosed_spans\x18\n" +
+	" \x03(\v2\x19.flotilla.meta.ClosedSpanR\vclosedSpans\"h\n" +
+	"\n" +
+	"ClosedSpan\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x06R\x05epoch\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\x06R\x05after\x12\x16\n" +
+	"\x06before\x18\x04 \x01(\x06R\x06before\"\x81\x01\n" +
 	"\tRangeMode\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12'\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x13.flotilla.meta.ModeR\x04mode\x12\x16\n" +
@@ -4090,7 +4175,7 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_proto_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),            // 0: flotilla.meta.ReplicaRole
 	(MergePhase)(0),             // 1: flotilla.meta.MergePhase
@@ -4106,35 +4191,36 @@ var file_proto_metapb_meta_proto_goTypes = []any{
 	(*MergeMark)(nil),           // 11: flotilla.meta.MergeMark
 	(*RangeStats)(nil),          // 12: flotilla.meta.RangeStats
 	(*AppliedState)(nil),        // 13: flotilla.meta.AppliedState
-	(*RangeMode)(nil),           // 14: flotilla.meta.RangeMode
-	(*ConfState)(nil),           // 15: flotilla.meta.ConfState
-	(*NodeDescriptor)(nil),      // 16: flotilla.meta.NodeDescriptor
-	(*RangeFact)(nil),           // 17: flotilla.meta.RangeFact
-	(*ReplicaLag)(nil),          // 18: flotilla.meta.ReplicaLag
-	(*NodeReport)(nil),          // 19: flotilla.meta.NodeReport
-	(*Dormancy)(nil),            // 20: flotilla.meta.Dormancy
-	(*CompareMarksRequest)(nil), // 21: flotilla.meta.CompareMarksRequest
-	(*CompareMarksReply)(nil),   // 22: flotilla.meta.CompareMarksReply
-	(*ScanHold)(nil),            // 23: flotilla.meta.ScanHold
-	(*Session)(nil),             // 24: flotilla.meta.Session
-	(*NodeReportReply)(nil),     // 25: flotilla.meta.NodeReportReply
-	(*QuotaSet)(nil),            // 26: flotilla.meta.QuotaSet
-	(*Quota)(nil),               // 27: flotilla.meta.Quota
-	(*QuotaStates)(nil),         // 28: flotilla.meta.QuotaStates
-	(*QuotaState)(nil),          // 29: flotilla.meta.QuotaState
-	(*AccessList)(nil),          // 30: flotilla.meta.AccessList
-	(*AccessEntry)(nil),         // 31: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),         // 32: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),       // 33: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),         // 34: flotilla.meta.AccessToken
-	(*Order)(nil),               // 35: flotilla.meta.Order
-	(*Rule)(nil),                // 36: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),    // 37: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),             // 38: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil),   // 39: flotilla.meta.PlacementSettings
-	(*Hello)(nil),               // 40: flotilla.meta.Hello
-	(*Beginning)(nil),           // 41: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),      // 42: flotilla.meta.SnapshotHeader
+	(*ClosedSpan)(nil),          // 14: flotilla.meta.ClosedSpan
+	(*RangeMode)(nil),           // 15: flotilla.meta.RangeMode
+	(*ConfState)(nil),           // 16: flotilla.meta.ConfState
+	(*NodeDescriptor)(nil),      // 17: flotilla.meta.NodeDescriptor
+	(*RangeFact)(nil),           // 18: flotilla.meta.RangeFact
+	(*ReplicaLag)(nil),          // 19: flotilla.meta.ReplicaLag
+	(*NodeReport)(nil),          // 20: flotilla.meta.NodeReport
+	(*Dormancy)(nil),            // 21: flotilla.meta.Dormancy
+	(*CompareMarksRequest)(nil), // 22: flotilla.meta.CompareMarksRequest
+	(*CompareMarksReply)(nil),   // 23: flotilla.meta.CompareMarksReply
+	(*ScanHold)(nil),            // 24: flotilla.meta.ScanHold
+	(*Session)(nil),             // 25: flotilla.meta.Session
+	(*NodeReportReply)(nil),     // 26: flotilla.meta.NodeReportReply
+	(*QuotaSet)(nil),            // 27: flotilla.meta.QuotaSet
+	(*Quota)(nil),               // 28: flotilla.meta.Quota
+	(*QuotaStates)(nil),         // 29: flotilla.meta.QuotaStates
+	(*QuotaState)(nil),          // 30: flotilla.meta.QuotaState
+	(*AccessList)(nil),          // 31: flotilla.meta.AccessList
+	(*AccessEntry)(nil),         // 32: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),         // 33: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),       // 34: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),         // 35: flotilla.meta.AccessToken
+	(*Order)(nil),               // 36: flotilla.meta.Order
+	(*Rule)(nil),                // 37: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),    // 38: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),             // 39: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil),   // 40: flotilla.meta.PlacementSettings
+	(*Hello)(nil),               // 41: flotilla.meta.Hello
+	(*Beginning)(nil),           // 42: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),      // 43: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
@@ -4146,42 +4232,43 @@ var file_proto_metapb_meta_proto_depIdxs = []int32{
 	6,  // 6: flotilla.meta.Contest.rival:type_name -> flotilla.meta.RangeDescriptor
 	1,  // 7: flotilla.meta.MergeMark.phase:type_name -> flotilla.meta.MergePhase
 	12, // 8: flotilla.meta.AppliedState.stats:type_name -> flotilla.meta.RangeStats
-	15, // 9: flotilla.meta.AppliedState.conf:type_name -> flotilla.meta.ConfState
-	14, // 10: flotilla.meta.AppliedState.mode:type_name -> flotilla.meta.RangeMode
-	2,  // 11: flotilla.meta.RangeMode.mode:type_name -> flotilla.meta.Mode
-	6,  // 12: flotilla.meta.RangeFact.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	12, // 13: flotilla.meta.RangeFact.stats:type_name -> flotilla.meta.RangeStats
-	18, // 14: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
-	16, // 15: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
-	17, // 16: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	41, // 17: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
-	23, // 18: flotilla.meta.NodeReport.holds:type_name -> flotilla.meta.ScanHold
-	20, // 19: flotilla.meta.NodeReport.dormancy:type_name -> flotilla.meta.Dormancy
-	35, // 20: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
-	16, // 21: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	6,  // 22: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	4,  // 23: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	30, // 24: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
-	23, // 25: flotilla.meta.NodeReportReply.holds:type_name -> flotilla.meta.ScanHold
-	28, // 26: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
-	27, // 27: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
-	29, // 28: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
-	29, // 29: flotilla.meta.QuotaStates.short_history:type_name -> flotilla.meta.QuotaState
-	31, // 30: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	32, // 31: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	34, // 32: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	33, // 33: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	3,  // 34: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	36, // 35: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	41, // 36: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	6,  // 37: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	13, // 38: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	8,  // 39: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	40, // [40:40] is the sub-list for method output_type
-	40, // [40:40] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	16, // 9: flotilla.meta.AppliedState.conf:type_name -> flotilla.meta.ConfState
+	15, // 10: flotilla.meta.AppliedState.mode:type_name -> flotilla.meta.RangeMode
+	14, // 11: flotilla.meta.AppliedState.closed_spans:type_name -> flotilla.meta.ClosedSpan
+	2,  // 12: flotilla.meta.RangeMode.mode:type_name -> flotilla.meta.Mode
+	6,  // 13: flotilla.meta.RangeFact.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	12, // 14: flotilla.meta.RangeFact.stats:type_name -> flotilla.meta.RangeStats
+	19, // 15: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
+	17, // 16: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
+	18, // 17: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
+	42, // 18: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	24, // 19: flotilla.meta.NodeReport.holds:type_name -> flotilla.meta.ScanHold
+	21, // 20: flotilla.meta.NodeReport.dormancy:type_name -> flotilla.meta.Dormancy
+	36, // 21: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	17, // 22: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	6,  // 23: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	4,  // 24: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
+	31, // 25: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	24, // 26: flotilla.meta.NodeReportReply.holds:type_name -> flotilla.meta.ScanHold
+	29, // 27: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
+	28, // 28: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
+	30, // 29: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
+	30, // 30: flotilla.meta.QuotaStates.short_history:type_name -> flotilla.meta.QuotaState
+	32, // 31: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	33, // 32: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	35, // 33: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	34, // 34: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	3,  // 35: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	37, // 36: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	42, // 37: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	6,  // 38: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	13, // 39: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	8,  // 40: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	41, // [41:41] is the sub-list for method output_type
+	41, // [41:41] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -4189,17 +4276,17 @@ func file_proto_metapb_meta_proto_init() {
 	if File_proto_metapb_meta_proto != nil {
 		return
 	}
-	file_proto_metapb_meta_proto_msgTypes[11].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[14].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[20].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[32].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[12].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[15].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[21].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[33].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   38,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -35,6 +35,14 @@ const (
 	ReasonStandby = "it is a standby"
 )
 
+// ReasonRecovering is the reason for which a recovery keeps ranges offline. It is stored too.
+const ReasonRecovering = "flotilla recover has not finished writing back the backup"
+
+// Recovering reports whether a recovery has set the mode, and must end it.
+func (m *RangeMode) Recovering() bool {
+	return m.GetMode() == Mode_MODE_OFFLINE && m.Reason == ReasonRecovering
+}
+
 // Demoted reports whether another cluster is the primary, so that clients should not wait.
 func (m *RangeMode) Demoted() bool {
 	return m.GetMode() == Mode_MODE_OFFLINE &&

@@ -43,6 +43,7 @@ const (
 	Barrier     Kind = 6 // changes no data; body: empty, EncodeComparison or EncodeCheckpoint
 	Absorb      Kind = 7 // body: see EncodeAbsorb
 	Mode        Kind = 8 // body: a metapb.RangeMode
+	ClosedSpan  Kind = 9 // body: a metapb.ClosedSpan; needs version.ClosedSpans
 )
 
 // IsBarrier reports whether an entry is a barrier. Group.stageAppend in multiraft explains their
@@ -115,7 +116,7 @@ func Decode(data []byte) (h Header, body []byte, err error) {
 		return h, nil, fmt.Errorf("%w: entry is too short (%d bytes)", ErrUnknown, len(data))
 	}
 	h.Kind = Kind(data[1])
-	if !knownFormat(data) || h.Kind < Write || h.Kind > Mode {
+	if !knownFormat(data) || h.Kind < Write || h.Kind > ClosedSpan {
 		return h, nil, fmt.Errorf("%w: format %d, kind %d", ErrUnknown, data[0], data[1])
 	}
 	h.Closed = hlc.Timestamp(binary.LittleEndian.Uint64(data[2:]))

@@ -140,6 +140,7 @@ func describeEntry(e *raftpb.Entry) (kind string, batch []byte) {
 	names := map[logentry.Kind]string{
 		logentry.Split: "split", logentry.GCThreshold: "gc-threshold", logentry.Barrier: "barrier",
 		logentry.MergeMark: "merge-mark", logentry.Absorb: "absorb", logentry.Mode: "mode",
+		logentry.ClosedSpan: "closed-span",
 	}
 	if name, known := names[h.Kind]; known {
 		return name, nil
