@@ -35,7 +35,7 @@ output begins where the log does. If any change is missing, the command fails an
 
 After a standby was promoted, the output ends at the promotion's version. Pass that version to
 --after-version to list the writes that the promotion lost. The standard error then names the lost
-changes of users, and says whether the list is complete. See docs/guide/changes.md.`
+changes of users, and the command fails unless the list is complete. See docs/guide/changes.md.`
 
 const timestampBytes = 8
 

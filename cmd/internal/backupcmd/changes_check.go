@@ -3,6 +3,7 @@ package backupcmd
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/history"
@@ -54,10 +55,11 @@ func (f *feed) checkKeyspace(ctx context.Context) error {
 
 // finishLosses ends a list of lost writes. It leaves the standard output to keys and positions.
 func (f *feed) finishLosses(ctx context.Context, since hlc.Timestamp) error {
+	var unlisted error
 	if f.tail.At > since {
 		lines, err := restore.UserChanges(ctx, &f.tail, since, f.keyspace)
 		if errors.Is(err, history.ErrNotCovered) || history.Ended(err) {
-			f.app.Logf("warning: changes of users are not listed, so compare flotilla access ls on both sites: %v", err)
+			unlisted = fmt.Errorf("changes of users are not listed, so compare flotilla access ls on both sites: %w", err)
 		} else if err != nil {
 			return err
 		}
@@ -65,12 +67,8 @@ func (f *feed) finishLosses(ctx context.Context, since hlc.Timestamp) error {
 			f.app.Logf("also lost: %s", line)
 		}
 	}
-	err := f.tail.CheckLosses(ctx)
-	switch {
-	case errors.Is(err, history.ErrLossesUnconfirmed): // with an older agent, that never changes
-		f.app.Logf("warning: %v", err)
-		return nil
-	case err == nil:
+	err := errors.Join(f.tail.CheckLosses(ctx), unlisted)
+	if err == nil {
 		f.app.Logf("the list is complete: the old primary has stopped, and the backup has its last writes, unless it was reopened with --force while its agent was stopped")
 	}
 	return err

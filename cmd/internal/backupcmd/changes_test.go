@@ -48,7 +48,7 @@ func TestAnUnfinishedListOfLostWritesSaysSo(t *testing.T) {
 	}
 	o.expect(1, list, "is incomplete", "uploaded nothing")
 	o.extend(rows.Row{Key: []byte(" order/1")})
-	o.expect(0, list, "order/1", "may be incomplete")
+	o.expect(1, list, "order/1", "may be incomplete")
 	note := format.Demotion{Timeline: 1, Promotion: o.after(60), Last: o.after(80)}
 	o.check(o.backup.WriteNote(t.Context(), note))
 	o.expect(1, list, "order/1", "is incomplete", "catch up")
@@ -70,8 +70,8 @@ func TestLostChangesOfUsersAreListed(t *testing.T) {
 		lost = append(lost, rows.Row{Key: append(kv.KeyspaceHead("app"), r.Key...), Value: r.Value})
 	}
 	o.extend(lost...)
-	o.expect(0, list, `remove user "bob"`, `add user "eve"`)
-	o.expect(0, list+" --keyspace app", `keyspace app: add user "joe"`)
+	o.expect(1, list, `remove user "bob"`, `add user "eve"`)
+	o.expect(1, list+" --keyspace app", `keyspace app: add user "joe"`)
 }
 
 func TestTheFeedRefusesAnUnknownKeyspace(t *testing.T) {

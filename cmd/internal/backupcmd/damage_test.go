@@ -26,7 +26,7 @@ func TestDamageHidesNoIntactObject(t *testing.T) {
 	before := fmt.Sprint("--at ", uint64(o.start))
 	o.expect(1, restore, o.log.String(), before, "--salvage")
 	o.expect(1, "verify", o.log.String(), "backup.json", before)
-	o.expect(0, "history user/7", "Ada", "may be incomplete")
+	o.expect(1, "history user/7", "Ada", "may be incomplete")
 	o.expect(1, "history --prefix user/", "cannot tell")
 	o.expect(1, restore+" --salvage", "INCOMPLETE  wrote", "2 keys",
 		`missing  keys from "user/" before "user0": any writes and deletions between 2026-05-01T09:30:00.500`)

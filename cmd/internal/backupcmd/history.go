@@ -136,7 +136,7 @@ func (h *keyHistory) run(ctx context.Context, b *format.Backup) error {
 	case damage != nil && count == 0:
 		return fmt.Errorf("cannot tell whether %q has a version: %w", h.key, damage)
 	case damage != nil:
-		h.app.Logf("warning: this list may be incomplete: %v", damage)
+		return fmt.Errorf("this list may be incomplete: %w", damage)
 	case count == 0:
 		return fmt.Errorf("%w: the backup has no version of %q in the searched period",
 			client.ErrNotFound, h.key)

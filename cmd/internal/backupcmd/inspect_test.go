@@ -132,8 +132,8 @@ func TestHistoryReportsAHoleInTheLog(t *testing.T) {
 		rows.FromSlice([]rows.Row{{Key: []byte(" user/8"), Timestamp: o.after(70)}}))
 	o.check(err)
 	o.check(os.Remove(filepath.Join(o.dir, o.log.String())))
-	o.expect(0, "history user/7", "Ada", "may be incomplete", "is missing")
-	o.expect(0, "history user/8", "09:31:10", "may be incomplete")
+	o.expect(1, "history user/7", "Ada", "may be incomplete", "is missing")
+	o.expect(1, "history user/8", "09:31:10", "may be incomplete")
 	o.expect(1, "history user/9", "cannot tell", "is missing")
 }
 
