@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"bytes"
 	"context"
 	"slices"
 	"sync"
@@ -13,10 +14,12 @@ import (
 // other keys. Its marker would be lost with the cluster, so the target gets a note, and a restore
 // of such a moment says that the data is incomplete.
 
-// loadNotes is a tenure's copy of that note.
+// loadNotes is a tenure's copy of the last such note.
 type loadNotes struct {
 	mu   sync.Mutex
 	last *format.Load // nil until it has been read
+	// listed is what last lists. It is nil unless this tenure has written it.
+	listed []format.Loading
 }
 
 // noteLoads brings the note up to date with markers that were just read. Call it before the log may
@@ -25,38 +28,56 @@ type loadNotes struct {
 func (t *tenure) noteLoads(ctx context.Context, markers []record.Restore) {
 	ctx, cancel := context.WithTimeout(ctx, targetTimeout)
 	defer cancel()
-	partial := func(m record.Restore) bool { return m.IsPartialLoad() }
-	if err := t.updateLoadNote(ctx, slices.ContainsFunc(markers, partial)); err != nil {
+	var loads []format.Loading
+	for _, m := range markers {
+		if l, ok := m.PartialLoad(); ok {
+			loads = append(loads, format.Loading{Prefix: l.Destination, Began: l.Began})
+		}
+	}
+	if err := t.updateLoadNote(ctx, loads); err != nil {
 		t.Logger.Debug("cannot note whether a load is unfinished", "error", err)
 	}
 }
 
-func (t *tenure) updateLoadNote(ctx context.Context, loading bool) (err error) {
+func (t *tenure) updateLoadNote(ctx context.Context, loads []format.Loading) error {
 	n := &t.loadNotes
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.last == nil {
-		last, err := t.Backup.LastLoad(ctx)
+		all, err := t.Backup.Loads(ctx)
 		if err != nil {
 			return err
 		}
-		n.last = &last
+		if n.last, n.listed = new(format.Load), nil; len(all) > 0 {
+			n.last = &all[len(all)-1]
+		}
 	}
 	old := *n.last
-	if open := old.Sequence != 0 && old.To == 0; open == loading {
+	same := func(a, b format.Loading) bool {
+		return a.Began == b.Began && bytes.Equal(a.Prefix, b.Prefix)
+	}
+	if open := old.Sequence != 0 && old.To == 0; open == (loads != nil) &&
+		slices.EqualFunc(n.listed, loads, same) {
 		return nil
 	}
-	next := format.Load{Sequence: old.Sequence + 1, From: old.From}
-	if checkpoint := read(t, &t.checkpoint); !loading {
-		if next.To, err = t.clusterNow(ctx); err != nil {
-			return err
-		}
-	} else if !old.Unfinished(checkpoint) { // otherwise the log still ends inside the last one
-		next.From = checkpoint
+	now, err := t.clusterNow(ctx)
+	if err != nil {
+		return err
 	}
+	next := format.Load{Sequence: old.Sequence + 1, From: old.From}
 	n.last = nil // a write that fails may still have been stored
-	if err = t.Backup.WriteNote(ctx, next); err == nil && old.Sequence > 0 {
-		_ = t.Backup.Target().Delete(ctx, old.String()) // if it stays, it is ignored
+	if loads == nil {
+		next.To = now
+		err = t.Backup.WriteNote(ctx, next)
+	} else {
+		// Otherwise the log still ends inside the last period.
+		if checkpoint := read(t, &t.checkpoint); !old.Unfinished(checkpoint) {
+			next.From = checkpoint
+		}
+		err = t.Backup.WriteLoad(ctx, next, format.LoadList{Seen: now, Loads: loads})
+	}
+	if err == nil {
+		n.last, n.listed = &next, loads
 	}
 	return err
 }

@@ -41,31 +41,6 @@ func (r Retention) String() string {
 	return noteName(retentionPrefix, noteFields{r.Sequence, uint64(r.Keep), uint64(r.Weekly)})
 }
 
-// Load notes the last period in which a partial restore or a bulk import was unfinished. The one
-// with the highest Sequence applies.
-type Load struct {
-	Sequence uint64
-	From, To hlc.Timestamp // To is 0 until it has ended
-}
-
-// String returns the note's name in the target.
-func (l Load) String() string {
-	return noteName(loadPrefix, noteFields{l.Sequence, uint64(l.From), uint64(l.To)})
-}
-
-// Unfinished reports whether the period includes a moment.
-func (l Load) Unfinished(at hlc.Timestamp) bool {
-	return l.Sequence != 0 && l.From < at && (l.To == 0 || at < l.To)
-}
-
-// LastLoad returns the note that applies, or the zero value.
-func (b *Backup) LastLoad(ctx context.Context) (last Load, err error) {
-	err = b.listNotes(ctx, loadPrefix, func(n noteFields) {
-		last = Load{n[0], hlc.Timestamp(n[1]), hlc.Timestamp(n[2])}
-	})
-	return last, err
-}
-
 // WriteNote stores a note, such as a Fork.
 func (b *Backup) WriteNote(ctx context.Context, note fmt.Stringer) error {
 	return b.put(ctx, note.String(), fmt.Appendf(nil, "%v %s\n", note, b.ID()))

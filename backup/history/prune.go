@@ -146,6 +146,32 @@ func (p *pruner) run(ctx context.Context) error {
 			err = p.backup.Target().Delete(ctx, f.String())
 		}
 	}
+	if err != nil {
+		return err
+	}
+	return p.sweepLoads(ctx)
+}
+
+// sweepLoads deletes the notes of the loads that ended before the first restorable moment.
+func (p *pruner) sweepLoads(ctx context.Context) error {
+	first := p.anchor.To
+	for _, t := range p.timelines {
+		for _, base := range t.Bases {
+			if base.Expired == 0 {
+				first = min(first, base.To)
+			}
+		}
+	}
+	notes, err := p.backup.Loads(ctx)
+	obsolete := 0
+	for i, n := range notes {
+		if n.To != 0 && n.To <= first {
+			obsolete = i + 1
+		}
+	}
+	for i := 0; i < obsolete && err == nil; i++ {
+		err = p.backup.Target().Delete(ctx, notes[i].String())
+	}
 	return err
 }
 

@@ -217,6 +217,30 @@ func (st *State) Rows(ctx context.Context, span format.Span) rows.Iterator {
 	return state(clip(base, span), clip(log, span))
 }
 
+// Opened is Rows for all of Options.Spans, in one pass.
+func (st *State) Opened(ctx context.Context) rows.Iterator {
+	log, err := st.log.Iterate(ctx)
+	if err != nil {
+		return failed{err}
+	}
+	base := iterateParts(ctx, st.backup, st.plan.parts(st.spans), prefetchBytes, func(int64) {})
+	return state(selected{base, st.spans}, log)
+}
+
+// selected skips the rows outside a set.
+type selected struct {
+	rows.Iterator
+	set spanSet
+}
+
+func (s selected) Next() (rows.Row, error) {
+	for {
+		if row, err := s.Iterator.Next(); err != nil || s.set.contains(row.Key) {
+			return row, err
+		}
+	}
+}
+
 // Size returns upper bounds for the number of rows in a span, and for the bytes of their keys and
 // values. It counts whole parts, and counts a key that the log overwrites twice.
 func (st *State) Size(span format.Span) (count, size int64) {

@@ -42,7 +42,7 @@ type accessPlan struct {
 // planAccess compares the cluster's access list with the backup's, and checks that the driver would
 // accept the result.
 func (r *run) planAccess(ctx context.Context) error {
-	if !r.o.Everything() || r.o.SkipAccess {
+	if !r.o.Everything() || r.o.SkipAccess || r.keepsUsers {
 		return nil
 	}
 	shown, err := callAdmin(ctx, r.cluster, adminpb.AccessClient.ShowAccess,
@@ -52,7 +52,7 @@ func (r *run) planAccess(ctx context.Context) error {
 		return err
 	case r.contents.access.GetVersion() == 0:
 		if r.o.Replace && shown.GetList().GetVersion() != 0 {
-			r.result.warnf("access control was off at that time, but cannot be turned off again: the cluster keeps its users")
+			r.result.warnf("the backup has no users, and access control cannot be turned off: the cluster keeps its own")
 		}
 		return nil
 	case shown.GetCaller() == "":
@@ -63,7 +63,8 @@ func (r *run) planAccess(ctx context.Context) error {
 		p.caller = ""
 	}
 	p.service = r.cluster.serviceUser()
-	p.compare(shown.GetList(), r.contents.access, r.o.Replace)
+	// A new cluster's first administrator must not come back if the backup has removed that user.
+	p.compare(shown.GetList(), r.contents.access, r.o.Replace || access.IsFirst(shown.GetList()))
 	if err := p.check(shown.GetList()); err != nil {
 		return fmt.Errorf("cannot restore the backup's users: %w; --skip-access restores everything else", err)
 	}

@@ -145,13 +145,13 @@ func describeKeyspace(current, next *keyspaceConfig) (lines []string) {
 	return lines
 }
 
-// planKeyspaces describes the changes to the keyspaces that the restore loads or removes.
-func (r *run) planKeyspaces(ctx context.Context) error {
+// planKeyspaces returns the keyspaces that the restore loads or removes.
+func (r *run) planKeyspaces(ctx context.Context) ([]keyspacePlan, error) {
 	var plans []keyspacePlan
 	for _, k := range r.contents.keyspaces {
 		if k.Check() == nil {
 			plans = append(plans, keyspacePlan{
-				name: Scope{Keyspace: k.Name, As: r.o.As}.Destination().Keyspace,
+				name: Scope{Keyspace: k.Name, As: r.o.As}.Destination().Keyspace, source: k.Name,
 				next: r.contents.configs[string(kv.KeyspaceHead(k.Name))], leases: k.Leases,
 			})
 		}
@@ -159,22 +159,18 @@ func (r *run) planKeyspaces(ctx context.Context) error {
 	if r.o.Everything() {
 		names, err := r.extraKeyspaces(ctx)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		for _, name := range names {
 			plans = append(plans, keyspacePlan{name: name, next: &keyspaceConfig{}, remove: true})
 		}
 	}
-	plans, err := inParallel(ctx, plans, r.cluster.withCurrent)
-	for _, p := range plans {
-		r.planKeyspace(p)
-	}
-	return err
+	return inParallel(ctx, plans, r.cluster.withCurrent)
 }
 
 // keyspacePlan is a keyspace as it is, and as the restore leaves it.
 type keyspacePlan struct {
-	name                  string
+	name, source          string
 	current, next         *keyspaceConfig
 	currentLeases, leases int64
 	remove                bool
@@ -187,9 +183,12 @@ func (c *cluster) withCurrent(ctx context.Context, p keyspacePlan) (_ keyspacePl
 	return p, nil
 }
 
-func (r *run) planKeyspace(p keyspacePlan) {
+func (r *run) describePlan(p keyspacePlan) {
 	name, current, next := p.name, p.current, p.next
-	if p.remove {
+	if p.remove && next.auth.Enabled {
+		r.result.changef("keyspace %s: delete all its keys, and keep its users and settings", name)
+		return
+	} else if p.remove {
 		r.result.changef("keyspace %s: remove it with all its keys", name)
 	}
 	for _, line := range describeKeyspace(current, next) {
@@ -201,9 +200,12 @@ func (r *run) planKeyspace(p keyspacePlan) {
 	if current.head.Revision > 1 {
 		r.result.changef("keyspace %s: raise the revision and compact the history, which ends all watches", name)
 	}
-	if current.auth.Enabled && !next.auth.Enabled {
-		r.result.warnf("this restore turns authentication off in keyspace %s, so its clients need no password: afterwards, add its users again and run etcdctl auth enable", name)
-	}
+}
+
+func (c *cluster) auth(ctx context.Context, head []byte) (*rbac.State, error) {
+	return retry(ctx, c, func(ctx context.Context) (*rbac.State, error) {
+		return keyspaces.Auth(ctx, c.Client, head)
+	})
 }
 
 // readConfig reads the configuration of a keyspace, and counts its leases. It does not create it.
@@ -218,9 +220,7 @@ func (c *cluster) readConfig(
 	if config.head, err = model.DecodeHead(row.Value); err != nil {
 		return nil, 0, err
 	}
-	auth, err := retry(ctx, c, func(ctx context.Context) (*rbac.State, error) {
-		return keyspaces.Auth(ctx, c.Client, head)
-	})
+	auth, err := c.auth(ctx, head)
 	if err != nil {
 		return nil, 0, err
 	}

@@ -53,6 +53,9 @@ type contents struct {
 	keyspaces []keyspaces.Info           // sorted by name
 	configs   map[string]*keyspaceConfig // by the keyspace's head
 
+	accessVersion hlc.Timestamp // at which the source stored access
+	replacesAuth  bool          // configs has other users than the keyspaces' rows
+
 	attached *sessions.Index
 	// bySession has each session's row, followed by its attachments with their keys' values.
 	bySession *rows.Sorter
@@ -136,12 +139,12 @@ func readContents(
 	return c, nil
 }
 
-// checkLoads warns if the source was in the middle of a load, which may have been of other keys.
+// checkLoads reports if the source was in the middle of a load of keys in the scope.
 func (c *contents) checkLoads(ctx context.Context, b *format.Backup, result *Result) error {
-	last, err := b.LastLoad(ctx)
-	if last.Unfinished(c.At) {
-		result.Incomplete = result.Incomplete || c.o.Everything()
-		result.warnf("a restore or a bulk import was unfinished at that moment, so it has loaded only some keys: repeat it afterwards, or restore an earlier moment with --at %d", uint64(last.From))
+	began, err := b.LoadBegan(ctx, c.o.internalPrefix(), c.At)
+	if began != 0 {
+		result.Incomplete = true
+		result.warnf("a restore or a bulk import was unfinished at that moment, so it has loaded only some keys: repeat it afterwards, or restore an earlier moment with --at %d", uint64(began))
 	}
 	return err
 }
@@ -192,7 +195,7 @@ func (c *contents) addSystemRow(row rows.Row) error {
 		c.quotas = &metapb.QuotaSet{}
 		into = c.quotas
 	case meta.AccessKey:
-		c.access = &metapb.AccessList{}
+		c.access, c.accessVersion = &metapb.AccessList{}, row.Timestamp
 		into = c.access
 	default:
 		if _, key, ok := kv.CutSessionKey(row.Key); ok && len(key) == 0 && !row.Deleted {
@@ -287,7 +290,10 @@ func (c *contents) readKeyspaces(ctx context.Context, result *Result) (err error
 // keyspaceRows returns the rows of the scope's keyspaces. It passes the name of a keyspace that
 // overlaps a missing span to skip, and omits its rows.
 func (c *contents) keyspaceRows(ctx context.Context, skip func(name []byte)) rows.Iterator {
-	all := &salvagedHeads{Iterator: c.Rows(ctx, c.o.keyspaceSpan()), contents: c}
+	var all rows.Iterator = &salvagedHeads{Iterator: c.Rows(ctx, c.o.keyspaceSpan()), contents: c}
+	if c.replacesAuth {
+		all = &replacedAuth{Iterator: all, configs: c.configs}
+	}
 	return &wholeKeyspaces{Iterator: all, missing: c.Missing(), skip: skip}
 }
 
@@ -347,7 +353,7 @@ func (c *contents) totalBytes() int64 {
 
 // userKeys returns the native keys under their names in the destination, and counts them in result.
 // Keys that were attached to sessions are marked as deleted. With forSessions, they are also saved
-// for writeSessions.
+// for writeSessions. Without it, the keys of locks are marked as deleted too.
 func (c *contents) userKeys(ctx context.Context, result *Result, forSessions bool) rows.Iterator {
 	read := c.Rows
 	if c.o.Undelete {
@@ -383,7 +389,11 @@ func (u *userKeys) Next() (rows.Row, error) {
 	if err != nil {
 		return row, err
 	}
-	row.Deleted = row.Deleted || row.Marks.OfLock() && !u.locks
+	// Without its session nothing would ever delete such a key, even if its attachment is lost.
+	if !u.locks && !row.Deleted && (row.Marks != 0 || kv.IsWaiterKey(row.Key)) {
+		row = rows.Row{Key: row.Key, Timestamp: row.Timestamp, Deleted: true}
+		u.result.LeftOut++
+	}
 	row.Expiry = u.contents.scale.expiry(row, u.contents.At)
 	if u.to != nil {
 		u.key = append(append(u.key[:0], u.to...), bytes.TrimPrefix(row.Key, u.from)...)

@@ -14,9 +14,11 @@
 //	load.go          native keys and keyspaces
 //	sessions.go      writing and ending sessions
 //	access.go        users, roles and tokens
+//	access_latest.go why those are the latest, whatever moment is restored
 //	rules.go         placement rules
 //	quotas.go        quotas
 //	offline.go       the cluster's mode during a restore
+//	closed_span.go   the same for a prefix
 //	standby*.go      a full restore that keeps following the backup, until it is promoted
 //	file.go          restores without a cluster
 //
@@ -25,7 +27,8 @@
 // Everything that can be checked is checked before the first write, including the hash of every
 // object. A dry run then takes the same path as a restore, and only counts.
 //
-// The first write is a marker in the cluster, which fails its health check until the restore ends.
+// Clients are kept away from the destination from before the last checks until after the last
+// write (run.checkMode). A marker in the cluster fails its health check until the restore ends.
 // A full restore then raises the GC threshold, so that older watch positions get an error, and sets
 // the rules and the access list, so that the data is never in the wrong region or open to everyone.
 // Native keys, keyspaces and sessions follow. If the backup lacked data, the marker outlives the
@@ -38,8 +41,9 @@
 // the rows that they already have. A position in the marker would save comparing them, but would
 // not notice what was written there since.
 //
-// The marker is not a lock. A restore that is paused for longer than ownerGone may be taken over,
-// and go on writing until its next renewal. If both restore the same timestamp, that is harmless.
+// The marker is not a lock. A restore that is paused for longer than ownerGone may be taken over.
+// The new run's mode, closed span or keyspace load then fences it. An undelete may go on until its
+// next renewal, which is harmless.
 //
 // # Why nothing goes backwards
 //

@@ -64,6 +64,11 @@ func Snapshot(
 		return result, err
 	}
 	defer c.close()
+	if !o.RollBackAccess {
+		if err := c.readLatestAccess(ctx, b, false, c.configs, &result); err != nil {
+			return result, err
+		}
+	}
 	o.report(Progress{Step: writingStep})
 	source := c.keyspaceRows(ctx, func([]byte) {})
 	info, err := keyspaces.WriteSnapshot(ctx, path, source, o.Revision)

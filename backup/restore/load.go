@@ -6,9 +6,11 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
 	"github.com/flotilla-kv/flotilla/ops/keyspaces"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // loadKeys loads the native keys that were not attached to sessions.
@@ -30,13 +32,17 @@ func (r *run) loadKeys(ctx context.Context) error {
 	}
 	defer r.warnOfQuotas(meter)
 	source := r.contents.userKeys(ctx, &r.result, r.o.Everything())
-	// The source marks the keys that were attached as deleted. A full restore writes them later,
+	// The source marks the keys of sessions as deleted. A full restore writes them later,
 	// with their sessions. A rollback of a prefix leaves them alone: if such a key still exists,
 	// it belongs to a process that is still running.
 	keep := !r.o.Replace || !r.o.Everything() && r.o.Destination().Prefix == r.o.Prefix
 	var keepAfter hlc.Timestamp
 	if r.o.Undelete { // the keys are absent at the backup's end, but may have been written since
 		keepAfter = r.contents.End()
+	}
+	var epoch hlc.Timestamp
+	if r.closes && !r.o.DryRun {
+		epoch = r.epoch
 	}
 	now, err := r.cluster.now(ctx)
 	if err != nil {
@@ -46,14 +52,19 @@ func (r *run) loadKeys(ctx context.Context) error {
 	defer expired.warn(&r.result)
 	counts, err := bulk.Load(ctx, r.cluster.Raw(), expired, bulk.LoadOptions{
 		Start: span.Start, End: span.End, Replace: r.o.Replace, DryRun: r.o.DryRun,
+		Locks:     r.o.Everything(),
 		Keep:      func(row rows.Row) bool { return keep && row.Deleted },
-		KeepAfter: keepAfter, Locks: r.o.Everything(), Timeout: r.cluster.Timeout, Meter: meter,
+		KeepAfter: keepAfter, Epoch: epoch, Timeout: r.cluster.Timeout, Meter: meter,
 		Progress: func(c bulk.Counts) { r.progress(min(c.Bytes, r.contents.keyBytes)) },
 	})
 	r.result.Written, r.result.Unchanged = counts.Written, counts.Unchanged
-	r.result.Deleted, r.result.Newer = counts.Deleted, counts.Newer
-	if r.o.Undelete { // keeping newer values is its purpose
-		r.result.Unchanged, r.result.Newer = counts.Unchanged+counts.Newer, 0
+	if r.result.Deleted = counts.Deleted; counts.Locked > 0 {
+		r.result.warnf("%s not restored, because locks or elections now use their names", humanize.Plural(counts.Locked, "key"))
+	}
+	if r.o.Undelete || r.o.DryRun { // clients are served, and an undelete must keep their writes
+		r.result.Unchanged += counts.Newer
+	} else if counts.Newer > 0 && err == nil { // only expiries are written meanwhile
+		err = errors.New("a key expired just as it was being overwritten")
 	}
 	r.loaded += r.contents.keyBytes
 	return errors.Join(err, source.Close())
@@ -142,9 +153,16 @@ func (r *run) removeKeyspaces(ctx context.Context) error {
 		return err
 	}
 	_, err = inParallel(ctx, names, func(ctx context.Context, name string) (any, error) {
-		return keyspaces.Clear(ctx, r.cluster.Client, keyspaces.Options{
-			Name: name, Replace: r.o.Replace, Timeout: r.cluster.Timeout,
-		})
+		o := keyspaces.Options{Name: name, Replace: r.o.Replace, Timeout: r.cluster.Timeout}
+		if !r.o.RollBackAccess {
+			// Its clients' next write would create a removed keyspace again, open to everyone.
+			auth, err := r.cluster.auth(ctx, kv.KeyspaceHead(name))
+			if err != nil {
+				return nil, err
+			}
+			o.KeepSettings = auth.Enabled
+		}
+		return keyspaces.Clear(ctx, r.cluster.Client, o)
 	})
 	return err
 }

@@ -82,7 +82,7 @@ func (l *keyspaceLoads) newLoad() func(rows.Iterator) error {
 		// A resumed restore finds the keyspaces that it has loaded already.
 		Name: l.o.As, Replace: l.o.Replace || l.result.Resumed, DryRun: l.o.DryRun,
 		Revision: l.o.Revision, SameCluster: l.sameCluster, Timeout: l.cluster.Timeout,
-		NewLeaseIDs: true, Progress: note, Creations: l.creations,
+		NewLeaseIDs: true, Progress: note, Creations: l.creations, KeepAuth: !l.o.RollBackAccess,
 	}
 	return func(source rows.Iterator) error {
 		loaded, err := keyspaces.Load(l.ctx, l.cluster.Client, source, o)

@@ -7,6 +7,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
@@ -15,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/record"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const (
@@ -22,24 +25,43 @@ const (
 	ownerGone = 2*record.RenewEvery + time.Second
 	// maxMarkedPrefix is the length to which a marker shortens its destination. Destinations that
 	// differ only after it count as overlapping.
-	maxMarkedPrefix = 4 << 10
+	maxMarkedPrefix = kv.MaxClosedPrefix
 
-	advice = "run the same flotilla restore command again to finish it, or add --abandon to keep the data as it is"
+	advice       = "run the same flotilla restore command again to finish it, or add --abandon to keep the data as it is"
+	closedAdvice = "run the same flotilla restore command again to finish it, or add --abandon to reopen the prefix with its data as it is"
 )
 
 // markerState is what a marker stores for a later run. Fields may only be added.
 type markerState struct {
 	// Request is a hash of what the restore was asked to do.
 	Request string `json:"request"`
-	// Destination is the internal prefix of the keys that it writes.
-	Destination []byte        `json:"destination"`
-	Undo        hlc.Timestamp `json:"undo,omitempty"`
-	UndoTarget  string        `json:"undo_target,omitempty"`
+	record.Load
+	Phase phase `json:"phase,omitempty"`
+	// Offline is set if the restore holds the cluster's mode.
+	Offline bool `json:"offline,omitempty"`
+
+	Undo       hlc.Timestamp `json:"undo,omitempty"`
+	UndoTarget string        `json:"undo_target,omitempty"`
 	// Timeline is the history that is being restored, or 0 in a marker of release 0.3.0.
 	Timeline format.Timeline `json:"timeline,omitempty"`
 	// Stopped is set by a restore that fails, so that the next one need not wait for ownerGone.
 	Stopped bool `json:"stopped,omitempty"`
 }
+
+// phase is how far a restore has got.
+type phase string
+
+const (
+	// phaseClosing precedes the last checks of a restore of a prefix, which has written nothing.
+	phaseClosing phase = "closing"
+	phaseLoading phase = ""
+	// phaseLoaded follows the last write. Clients may have been admitted to some of the keys.
+	phaseLoaded phase = "loaded"
+)
+
+// loadedSuffix ends the request of a marker in phaseLoaded. Release 0.7.0 knows no phases, and must
+// not resume it.
+const loadedSuffix = " loaded"
 
 // marker is the record of an unfinished restore.
 type marker struct {
@@ -53,11 +75,16 @@ func newMarker(o *Options, source format.ClusterID) *marker {
 	m := &marker{state: markerState{
 		Request: fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%v %q %q %q %q %t",
 			source, o.Prefix, o.Keyspace, o.As, o.AtText, o.Replace))),
-		Destination: prefix[:min(len(prefix), maxMarkedPrefix)],
+		Load: record.Load{
+			Destination: prefix[:min(len(prefix), maxMarkedPrefix)], Began: record.NotLoading,
+		},
 	}}
 	m.Name, m.Owner, m.Advice = fmt.Sprintf("%x", sha256.Sum256(prefix)), record.NewOwner(), advice
 	if o.Undelete { // not in the hash, which must stay that of earlier releases
 		m.state.Request += " undelete"
+	}
+	if o.RollBackAccess {
+		m.state.Request += " access"
 	}
 	m.Full = o.Everything()
 	if o.AtText != "" { // the next run must spell it the same way
@@ -148,12 +175,18 @@ func (r *run) findEarlier(ctx context.Context) error {
 			continue
 		case other.EndedIncomplete():
 			return ops.Errorf(client.ErrConflict, "%s left incomplete data: first %s", other.Subject(), other.Advice)
-		case other.state.Request == m.state.Request:
+		case other.state.Request == m.state.Request && other.state.Phase == phaseClosing:
+			// It has not made its last checks, so this run begins anew.
+		case strings.TrimSuffix(other.state.Request, loadedSuffix) == m.state.Request:
+			m.state.Request, m.state.Phase = other.state.Request, other.state.Phase
 			m.At, m.state.Undo, r.result.Resumed = other.At, other.state.Undo, true
 			m.state.UndoTarget, m.state.Timeline = other.state.UndoTarget, other.state.Timeline
 		case !r.o.Replace || !m.covers(other):
 			return ops.Errorf(client.ErrConflict, "%s was interrupted, and overlaps this one: run its command again to finish it, or with --abandon to keep the data as it is", other.Subject())
 		}
+		m.state.Began = min(m.state.Began, other.state.Began)
+		m.Closed = m.Closed || other.Closed
+		r.inherited = r.inherited || other.state.Began != record.NotLoading || r.result.Resumed
 		if other.Name == m.Name {
 			m.Revision = other.Revision
 		} else {
@@ -170,7 +203,7 @@ func (r *run) findEarlier(ctx context.Context) error {
 // storing its own, and gives up.
 func (r *run) claim(ctx context.Context) error {
 	c, m := r.cluster, r.marker
-	inherited := m.Revision != 0
+	inherited := m.Revision != 0 || len(r.superseded) > 0
 	r.holder = record.NewHolder(c.Conn, m.Header)
 	if err := r.holder.Put(ctx, m.encode()); err != nil {
 		return err
@@ -179,7 +212,6 @@ func (r *run) claim(ctx context.Context) error {
 		if err := c.remove(ctx, other); err != nil {
 			return err
 		}
-		inherited = true
 	}
 	list, err := c.overlapping(ctx, m)
 	for _, other := range list {
@@ -200,6 +232,17 @@ func (m *marker) encode() record.Restore {
 	return m.Restore
 }
 
+// asLoaded moves the marker to phaseLoaded.
+func (m *marker) asLoaded(complete bool) *marker {
+	m.Full = false // or it would pause the backups, although applications may be writing
+	m.state.Phase = phaseLoaded
+	m.state.Request = strings.TrimSuffix(m.state.Request, loadedSuffix) + loadedSuffix
+	if complete {
+		m.state.Began = record.NotLoading
+	}
+	return m
+}
+
 // stopped is the change for record.Holder.Stop: the restore has ended without finishing.
 func (m *marker) stopped(last *record.Restore) {
 	m.state.Stopped = true
@@ -212,7 +255,8 @@ func (c *cluster) remove(ctx context.Context, m *marker) error {
 }
 
 // Abandon removes the marker of the interrupted or incomplete restore to a destination, so that the
-// cluster is healthy with its data as it is. It returns the restore's description.
+// cluster is healthy with its data as it is, and reopens a prefix. It returns the restore's
+// description.
 func Abandon(ctx context.Context, c *client.Client, o Options) (string, error) {
 	if err := o.Check(); err != nil {
 		return "", err
@@ -222,13 +266,26 @@ func Abandon(ctx context.Context, c *client.Client, o Options) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	held, err := to.abandonOffline(ctx, &o)
+	own := slices.IndexFunc(list, func(other *marker) bool { return other.Name == m.Name })
+	held, err := to.abandonOffline(ctx, o.Everything() || own >= 0 && list[own].state.Offline)
 	if err != nil || held && len(list) == 0 {
 		return o.String(), err
 	}
-	for _, other := range list {
-		if other.Name == m.Name {
-			return other.Description, to.remove(ctx, other)
+	if own >= 0 {
+		if m = list[own]; m.Closed {
+			err = to.abandonSpan(ctx, m)
+		}
+		if err == nil {
+			err = to.remove(ctx, m)
+		}
+		return m.Description, err
+	}
+	if o.Prefix != "" && !slices.ContainsFunc(list, func(m *marker) bool { return m.Closed }) {
+		// A recovery may have lost the marker, or release 0.7.0 may have removed it.
+		if closed, err := to.isClosed(ctx, m); err != nil {
+			return "", err
+		} else if closed {
+			return o.Destination().String(), to.abandonSpan(ctx, m)
 		}
 	}
 	return "", ops.Errorf(client.ErrNotFound, "no restore to %v is unfinished: flotilla health lists those that are; select one with the --prefix, --keyspace and --as of its command", o.Destination())

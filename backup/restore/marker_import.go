@@ -38,15 +38,20 @@ func MarkImport(
 		return load(ctx)
 	}
 	to, prefix := newCluster(c, im.Timeout), im.Prefix[:min(len(im.Prefix), maxMarkedPrefix)]
-	m := &marker{state: markerState{Request: "import", Destination: prefix}}
+	m := &marker{state: markerState{Request: "import", Load: record.Load{Destination: prefix}}}
 	m.Name, m.Owner = fmt.Sprintf("%s%016x", record.ImportMarker, im.Digest), record.NewOwner()
 	m.Description = fmt.Sprintf("%s with the prefix %.80q", humanize.Plural(im.Keys, "record"), prefix[1:])
 	m.Advice = "import the same keys again with flotilla kv import --bulk, or keep the data as it is with flotilla kv import --abandon"
 	all, err := retry(ctx, to, to.records.Restores)
+	if err == nil {
+		m.state.Began, err = to.now(ctx)
+	}
 	if err != nil {
 		return err
 	}
 	if i := slices.IndexFunc(all, func(r record.Restore) bool { return r.Name == m.Name }); i >= 0 {
+		first, _ := all[i].PartialLoad()
+		m.state.Began = first.Began
 		im.Note("finishing the interrupted bulk import of " + m.Description)
 		m.Revision = all[i].Revision
 	} else if len(all) >= maxImportMarkers {

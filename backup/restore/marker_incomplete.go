@@ -29,6 +29,7 @@ func (m *marker) asIncomplete(advice string) *marker {
 	ended.Full = false // or it would pause the backups, although applications may be writing
 	// Earlier releases resume any marker with their request, and would overwrite those writes.
 	ended.state.Request = ""
+	ended.Closed, ended.state.Phase, ended.state.Offline = false, phaseLoading, false
 	return &ended
 }
 

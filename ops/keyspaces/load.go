@@ -64,6 +64,8 @@ type Options struct {
 	// and retention are set, and the alarm is cleared. It also keeps the destination's users and
 	// roles if the source has none.
 	KeepSettings bool
+	// KeepAuth keeps the users and roles of a destination whose authentication is on.
+	KeepAuth bool
 	// Migration, if not 0, is the migration that the destination follows.
 	Migration model.Migration
 	// Timeout limits each request, not the whole load.
@@ -301,13 +303,14 @@ func (l *loader) chooseRevision(ctx context.Context, r *reader) (int64, error) {
 // replaceAuth gives the destination the source's users and roles. It sends no change unless one is
 // needed.
 func (l *loader) replaceAuth(ctx context.Context, source *rbac.State) error {
-	if source.Empty() {
-		if l.o.KeepSettings {
-			return nil
-		}
+	if source.Empty() && l.o.KeepSettings {
+		return nil
+	}
+	if source.Empty() || l.o.KeepAuth {
 		ctx, cancel := context.WithTimeout(ctx, cmp.Or(l.o.Timeout, DefaultTimeout))
 		defer cancel()
-		if now, err := Auth(ctx, l.c, l.head); err != nil || now.Empty() {
+		now, err := Auth(ctx, l.c, l.head)
+		if err != nil || now.Empty() && source.Empty() || now.Enabled && l.o.KeepAuth {
 			return err
 		}
 	}

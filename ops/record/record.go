@@ -97,6 +97,8 @@ type Restore struct {
 	// Refused is set if a quota has stopped a bulk import. That is only a warning, because one
 	// team's full prefix must not make the cluster unhealthy.
 	Refused bool
+	// Closed is set if its keys may be closed to clients; see bulk.ClosePrefix.
+	Closed bool
 }
 
 // IsRecovery reports whether the marker is that of flotilla recover.
@@ -105,9 +107,9 @@ func (r *Restore) IsRecovery() bool { return strings.HasPrefix(r.Name, meta.Reco
 // EndedIncomplete reports whether the restore has ended, but its backup lacked data.
 func (r *Restore) EndedIncomplete() bool { return meta.EndedIncomplete(r.Name, r.Owner) }
 
-// IsPartialLoad reports whether the marker is that of a bulk import, or of a restore of only some
+// isPartialLoad reports whether the marker is that of a bulk import, or of a restore of only some
 // keys.
-func (r *Restore) IsPartialLoad() bool {
+func (r *Restore) isPartialLoad() bool {
 	return !r.Full && !r.IsRecovery() && r.Name != meta.ClockSyncMarker
 }
 
@@ -146,7 +148,7 @@ func (r *Restore) encode() *metapb.RestoreRecord {
 	return &metapb.RestoreRecord{
 		Header: r.Header.encode(), Description: meta.OneLine(r.Description),
 		Advice: meta.OneLine(r.Advice), Timestamp: uint64(r.At), State: r.State, Full: r.Full,
-		Refused: r.Refused,
+		Refused: r.Refused, Closed: r.Closed,
 	}
 }
 
@@ -179,6 +181,6 @@ func decodeRestore(s *adminpb.RestoreStatus) Restore {
 		Header:      decodeHeader(r.GetHeader(), s.GetSilentMillis()),
 		Description: r.GetDescription(), Advice: r.GetAdvice(),
 		At: hlc.Timestamp(r.GetTimestamp()), State: r.GetState(), Full: r.GetFull(),
-		Refused: r.GetRefused(),
+		Refused: r.GetRefused(), Closed: r.GetClosed(),
 	}
 }

@@ -122,7 +122,7 @@ func TestAStoredDrillNeverReplacesThePrimary(t *testing.T) {
 		p.promote(restore.PromoteOptions{Primary: p.a.Client()})
 		p.wantRefusedFailback("outdated")
 		for _, s := range []*Site{p.a, p.b} {
-			p.wantFailure(p.restoreB(s, restore.Options{Replace: true, Offline: true}), "precedes")
+			p.wantFailure(p.restoreB(s, restore.Options{Replace: true}), "precedes")
 		}
 		p.b.StartAgent()
 		p.b.AwaitBackup()

@@ -268,7 +268,7 @@ func (d *drill) restoreSite() {
 	d.clocksWrong, d.lost = false, map[string]*process{}
 	d.createSite()
 	d.log.connect()
-	d.restoreAll(d.runbook("flotilla restore"))
+	d.restoreAll(d.runbook("flotilla restore --take-over"))
 	d.backups = append(d.backups, d.backup)
 	d.useBackup("prod-2")
 	d.must(failure(d.run(d.runbook("flotilla backup init --backup s3://acme/prod-2",

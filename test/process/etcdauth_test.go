@@ -72,7 +72,7 @@ func TestEtcdUsersFollowTheirKeyspace(t *testing.T) {
 	}
 
 	must(auth.UserAdd(root, &pb.AuthUserAddRequest{Name: "later"}, in("orders")...))
-	c.wantCode(0, "restore", "--keyspace", "orders", "--replace", backup)
+	c.wantCode(0, "restore", "--keyspace", "orders", "--replace", "--roll-back-access", backup)
 	_, err := auth.UserGet(root, &pb.AuthUserGetRequest{Name: "later"}, in("orders")...)
 	if !errors.Is(err, rpctypes.ErrGRPCUserNotFound) {
 		t.Errorf("a user that is newer than the backup: %v", err)

@@ -59,10 +59,32 @@ func (r *restoreRig) everything() string {
 	for _, key := range keys.GetKvs() {
 		key.Lease = min(key.Lease, 1) // a restore changes the ID
 	}
-	return fmt.Sprintln(r.ok("kv scan").Stdout, "not attached:", r.ok("kv export").Stdout,
+	all := r.scan("")
+	if all == refusesClients {
+		return all
+	}
+	return fmt.Sprintln(all, "not attached:", r.ok("kv export").Stdout,
 		keys.GetKvs(), settings.GetQuotaBytes(), err,
 		"rule:", strings.Contains(r.ok("placement rules get").Stdout, "region=eu"),
 		"user:", r.certs != "" && strings.Contains(r.ok("access ls").Stdout, "ann"))
+}
+
+// refusesClients is the state of a cluster or a prefix during its restore.
+const refusesClients = "refuses clients"
+
+// scan returns the keys with a prefix, or refusesClients.
+func (r *restoreRig) scan(prefix string) string {
+	mode, err := record.New(r.admin).Mode(r.t.Context())
+	if r.check(err); mode.GetRecord().Restricted() {
+		return refusesClients // a read would wait for its timeout
+	}
+	got := r.Flotilla(strings.Fields("kv scan " + prefix)...)
+	if outputMatches(got, "being restored") {
+		return refusesClients
+	} else if got.Code != 0 {
+		r.t.Fatalf("%+v", got)
+	}
+	return got.Stdout
 }
 
 // restoreTrial expects a restore to turn what state returns into want.
@@ -70,7 +92,7 @@ func (r *restoreRig) restoreTrial(flags string, state func() string, want string
 	before := state()
 	return interruptTrial{
 		cluster: r.cluster, args: strings.Fields("restore " + flags),
-		unfinished: `restore of `, refusal: `is not empty`,
+		unfinished: `restore of |a restore holds`, refusal: `is not empty`,
 		untouched: func() bool { return state() == before },
 		check: func() error {
 			if got := state(); got != want {
@@ -110,8 +132,15 @@ func interruptPrefixRestore(t *testing.T) func(*testing.T) interruptTrial {
 		trials++
 		r, to := source.in(t), fmt.Sprintf("copy-%d/", trials)
 		r.ok("ranges split --at " + to + "2")
-		state := func() string { return r.ok("kv scan " + to).Stdout }
-		return r.restoreTrial("--prefix a/ --as "+to, state, to+"1\tthen\n"+to+"2\tthen\n")
+		want := to + "1\tthen\n" + to + "2\tthen\n"
+		state := func() string {
+			got := r.scan(to)
+			if got != "" && got != refusesClients && got != want {
+				t.Errorf("a client has read %q", got)
+			}
+			return got
+		}
+		return r.restoreTrial("--prefix a/ --as "+to, state, want)
 	}
 }
 

@@ -47,7 +47,7 @@ func TestStandbyRefusalsChangeNothing(t *testing.T) {
 	b.wantRefusal("another cluster", b.standby("promote", "--from", b.Endpoints()[0])...)
 	b.wantRefusal("standby promote", "mode", "read-write")
 	b.wantRefusal("standby promote", "restore", "--abandon")
-	b.wantRefusal("standby promote", "restore", "--replace", "--offline", "--backup", a.backup)
+	b.wantRefusal("standby promote", "restore", "--replace", "--backup", a.backup)
 
 	b.must(b.follower.Stop())
 	a.backUp()
@@ -163,11 +163,10 @@ func TestAnOfflineRestoreIsAtomicForClients(t *testing.T) {
 	a.wantCode(0, "ranges", "split", "--at", "k15")
 	fill("saved")
 	a.backUp()
-	args := []string{"restore", "--backup", a.backup, "--replace", "--offline", "--at", fmt.Sprint(a.touch())}
+	args := []string{"restore", "--backup", a.backup, "--replace", "--at", fmt.Sprint(a.touch())}
 	fill("later")
 	a.backUp()
 	a.wantCode(0, "mode", "read-only", "--reason", "a test")
-	a.wantRefusal("--offline", args[:4]...)
 
 	ctx, cancel := context.WithCancel(t.Context())
 	var reader sync.WaitGroup
@@ -203,7 +202,7 @@ func TestARefusedOfflineRestoreLeavesTheClusterOpen(t *testing.T) {
 	a.wantCode(0, "kv", "put", "k", "saved")
 	a.wantCode(0, "backup", "run", "--backup", a.backup, "--once", "--every", "1h")
 	a.wantCode(0, "kv", "put", "k", "not saved")
-	a.wantRefusal("lacks the writes", "restore", "--backup", a.backup, "--replace", "--offline")
+	a.wantRefusal("lacks the writes", "restore", "--backup", a.backup, "--replace")
 	a.wantCode(0, "kv", "put", "k", "later")
 }
 

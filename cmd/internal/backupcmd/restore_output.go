@@ -59,6 +59,9 @@ func (r *restorer) undoCommand(s *restore.Result) string {
 	default:
 		args = append(args, "--hex", "--prefix", cli.KeyHex([]byte(to.Prefix)))
 	}
+	if r.o.RollBackAccess {
+		args = append(args, "--roll-back-access")
+	}
 	args = append(args, "--replace", "--at", cli.DecimalString(s.Undo))
 	args = append(append(args, r.connection...), r.target.Args(s.UndoTarget)...)
 	return cli.ShellLine(args...)
@@ -78,7 +81,6 @@ type restoreJSON struct {
 	Written   int64 `json:"written"`
 	Unchanged int64 `json:"unchanged"`
 	Deleted   int64 `json:"deleted"`
-	Newer     int64 `json:"newer"`
 	LeftOut   int64 `json:"left_out"`
 
 	Keyspaces        []restoredKeyspace `json:"keyspaces"`
@@ -136,7 +138,7 @@ func (r *restorer) toJSON(s *restore.Result, took time.Duration) restoreJSON {
 		VersionString: cli.DecimalString(s.At), UndoString: cli.DecimalString(s.Undo),
 		DryRun: r.o.DryRun, Resumed: s.Resumed, Seconds: took.Seconds(),
 		Keys: s.Keys, Bytes: s.Bytes, Written: s.Written, Unchanged: s.Unchanged,
-		Deleted: s.Deleted, Newer: s.Newer, LeftOut: s.LeftOut,
+		Deleted: s.Deleted, LeftOut: s.LeftOut,
 		Sessions: s.Sessions, SessionKeys: s.SessionKeys, SessionsEnded: s.SessionsEnded,
 		Users: s.Users, Roles: s.Roles, Tokens: s.Tokens, UsersRemoved: s.UsersRemoved,
 		Rules: s.Rules, Keyspaces: []restoredKeyspace{},
@@ -190,10 +192,7 @@ func (r *restorer) print(s *restore.Result, took time.Duration) error {
 		r.log("missing  " + m.String())
 	}
 	if s.LeftOut > 0 {
-		r.log(fmt.Sprintf("note   left out: %s attached to sessions, such as locks", humanize.Plural(s.LeftOut, "key")))
-	}
-	if s.Newer > 0 {
-		r.log(fmt.Sprintf("warning  clients wrote %s during the restore, and their values were kept", humanize.Plural(s.Newer, "key")))
+		r.log(fmt.Sprintf("note   left out: %s of sessions and locks", humanize.Plural(s.LeftOut, "key")))
 	}
 	r.warn(s)
 	return nil

@@ -1,0 +1,28 @@
+package record
+
+import (
+	"encoding/json"
+
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+)
+
+// Load is the part of a Restore.State, in JSON, that says which keys are only partly written.
+type Load struct {
+	// Destination is the internal prefix of those keys.
+	Destination []byte `json:"destination"`
+	// Began is below all writes to them. It is 0 if it is unknown, and NotLoading before the first
+	// write and after the last.
+	Began hlc.Timestamp `json:"began,omitempty"`
+}
+
+// NotLoading is the Load.Began of a marker whose keys are whole.
+const NotLoading = hlc.MaxTimestamp
+
+// PartialLoad returns the load of a bulk import, or of a restore of only some keys. A state that
+// cannot be decoded stands for all keys.
+func (r *Restore) PartialLoad() (l Load, ok bool) {
+	if json.Unmarshal(r.State, &l) != nil {
+		l = Load{}
+	}
+	return l, r.isPartialLoad() && l.Began != NotLoading
+}
