@@ -30,6 +30,8 @@ func modeProblems(s *adminpb.ModeStatus) []finding.Entry {
 			return []finding.Entry{problem(finding.Standby, 0, "the standby of %s %s",
 				r.GetStandby().GetLocation(), text)}
 		}
+	case r.GetWanted().Recovering():
+		return []finding.Entry{problem(finding.ModeUnfinished, 0, "a recovery holds the cluster offline: if flotilla recover is not running, run it again")}
 	case r.GetBeforeRestore() != nil:
 		return []finding.Entry{problem(finding.ModeUnfinished, 0, "a restore holds the cluster offline: if it is not running, run it again")}
 	case r.Unfinished():

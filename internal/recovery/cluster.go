@@ -66,14 +66,6 @@ func (s *Survey) Abandoned() string {
 	return ""
 }
 
-// Late reports whether an interrupted recovery is older than some node's GC window.
-func (s *Survey) Late() bool {
-	p := s.Unfinished()
-	return p != nil && slices.ContainsFunc(s.Nodes, func(n *adminpb.SurveyReply) bool {
-		return n.GetWallMillis()-hlc.Timestamp(p.GetStarted()).Wall() > n.GetGcWindowMillis()
-	})
-}
-
 // Unguarded reports whether a stored plan is from release 0.3.0, in which neither backups nor
 // garbage collection wait for a recovery.
 func Unguarded(p *adminpb.RecoveryPlan) bool { return p.GetCommand() == "" }
@@ -196,7 +188,7 @@ func NewClusterPlan(s *Survey, backup *adminpb.RecoveryBackup) (*ClusterPlan, er
 	}
 	p := &adminpb.RecoveryPlan{
 		GoneNodes: slices.Sorted(slices.Values(s.Gone)), Backup: backup,
-		Started: unfinished.GetStarted(),
+		Started: unfinished.GetStarted(), Mode: s.Mode(),
 	}
 	for _, x := range t.pieces {
 		if x.source == nil && x.start[0] == kv.SystemPrefix {

@@ -305,6 +305,9 @@ func TestKeyspacesBehindTheBackupAreHeld(t *testing.T) {
 		if system != (i == 0) || system != (len(step.Records) > 0) {
 			t.Errorf("step %d is %v", i, step)
 		}
+		if !step.Above.GetMode().Recovering() {
+			t.Errorf("step %d lets clients in before the write-back", i)
+		}
 		if step.Pieces[0].Hold {
 			held = append(held, string(step.Pieces[0].Start))
 		}

@@ -51,6 +51,14 @@ func (p *ClusterPlan) Steps(backup Contents) [][]*adminpb.RebuildRequest {
 		copies[i] = r.GetCopy()
 	}
 	above := aboveAll(copies)
+	if writesBack(p.Plan) && above.GetMode().GetMode() != metapb.Mode_MODE_OFFLINE {
+		// The mode is part of the batch that creates a range, so no client ever sees the range
+		// without the backup's writes, even if the command dies.
+		above.Mode = &metapb.RangeMode{
+			Epoch: max(above.GetMode().GetEpoch()+1, p.Plan.GetStarted()),
+			Mode:  metapb.Mode_MODE_OFFLINE, Reason: metapb.ReasonRecovering,
+		}
+	}
 	request := func(node uint64) *adminpb.RebuildRequest {
 		return &adminpb.RebuildRequest{
 			NodeId: node, PlanId: p.Plan.GetId(), Above: offsetByNode(above, node),
@@ -138,12 +146,29 @@ func (x piece) describe(keyspaces []Keyspace) *adminpb.RebuildPiece {
 	return r
 }
 
-// Mode returns the mode in which the recovered ranges begin, or nil.
+// writesBack reports whether a plan takes any data from its backup.
+func writesBack(p *adminpb.RecoveryPlan) bool {
+	return slices.ContainsFunc(p.GetSpans(),
+		func(span *adminpb.LostSpan) bool { return NeedsBackup(p, span) })
+}
+
+// HoldsOffline reports whether a recovery keeps any replica offline.
+func (s *Survey) HoldsOffline() bool {
+	return slices.ContainsFunc(s.Nodes, func(n *adminpb.SurveyReply) bool {
+		return slices.ContainsFunc(n.GetReplicas(),
+			func(r *adminpb.SurveyedReplica) bool { return r.GetCopy().GetMode().Recovering() })
+	})
+}
+
+// Mode returns the newest mode that no recovery has set, or nil. An interrupted recovery may have
+// replaced it in all ranges, so its plan has it too.
 func (s *Survey) Mode() *metapb.RangeMode {
-	var copies []*adminpb.RangeCopy
+	copies := []*adminpb.RangeCopy{{Mode: s.Recorded().GetMode()}}
 	for _, node := range s.Nodes {
 		for _, r := range node.GetReplicas() {
-			copies = append(copies, r.GetCopy())
+			if !r.GetCopy().GetMode().Recovering() {
+				copies = append(copies, r.GetCopy())
+			}
 		}
 	}
 	return newestMode(copies)

@@ -91,7 +91,7 @@ func interruptRecover(t *testing.T) func(*testing.T) interruptTrial {
 	return func(t *testing.T) interruptTrial { return l.prepare(t).interruptTrial }
 }
 
-// interruptedRecovery returns a recovery whose ranges serve, but lack the backup's data.
+// interruptedRecovery returns a recovery whose ranges have leaders, but lack the backup's data.
 func interruptedRecovery(t *testing.T, nodeFlags ...string) *recoverTrial {
 	r := loseMajority(t).prepare(t, nodeFlags...)
 	if steps, killed := r.runUntil(t, "SetStanding-2"); !killed {
@@ -105,9 +105,6 @@ func TestARecoveryOutlastsARestartAndTheGCWindow(t *testing.T) {
 	const window = 5 * time.Second
 	r := interruptedRecovery(t, "--gc-window", window.String())
 	c := r.cluster
-	c.wantCode(0, "kv", "put", "early", "overwritten")
-	c.wantCode(0, "kv", "del", "early")
-	r.want = "missed\tv\n"
 	c.Nodes[0].Kill()
 	c.Nodes[0].Start()
 	c.awaitOutput("status", "1 of 1 node live")
@@ -143,6 +140,7 @@ func TestAnAbandonedRecoveryIsNotReportedAsApplied(t *testing.T) {
 	for range 2 {
 		wantWords(t, c.wantCode(0, "recover", "--abandon", id), "data may be missing", "restore --at")
 	}
+	c.wantCode(0, "kv", "put", "reopened", "v")
 	if health := c.Flotilla("health"); outputMatches(health, r.unfinished) {
 		t.Errorf("the plan is still unfinished: %+v", health)
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/backup/history"
+	"github.com/flotilla-kv/flotilla/backup/restore"
 	"github.com/flotilla-kv/flotilla/backup/writeback"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/backupcmd"
@@ -41,7 +42,8 @@ replica from which each span continues, and the time after which writes to it ma
 
 With --apply and the plan's ID, it carries out that plan, or fails if the plan has changed. It saves
 the plan as recovery-ID.json, restarts the ranges, decommissions the gone nodes, and writes back
-what the backup has newer. Until it has finished, the cluster is not healthy and backups wait.
+what the backup has newer, during which the cluster is offline. Until it has finished, the cluster
+is not healthy and backups wait.
 After an interruption, run the command that flotilla status shows, at any time and on any machine.
 --abandon gives the plan up instead, and keeps the data as it is.
 
@@ -218,20 +220,20 @@ func (r *clusterRecovery) apply(
 	}
 	plan.Command = fmt.Sprintf("flotilla recover --gone %s --apply %s %s",
 		humanize.Nodes(plan.GetGoneNodes(), ","), plan.GetId(), cli.ShellLine(r.backupFlags...))
-	if warning := lateWarning(s); warning != "" {
-		r.app.Logf("%s", warning)
-	}
 	m := r.nodes.NewMarker(plan)
 	err = m.RenewDuring(ctx, func() (err error) {
 		if s, err = r.rebuild(ctx, p, s, contents, m); err == nil {
 			r.app.Logf("a second survey shows that every key is served")
 			report.Unregistered, err = r.decommission(ctx)
 		}
-		if err == nil {
-			report.WrittenBack, err = r.writeBack(ctx, state)
+		if err == nil && state != nil {
+			report.WrittenBack, err = r.writeBack(ctx, plan, state)
 		}
 		if err == nil {
 			err = r.nodes.CheckRegistered(ctx)
+		}
+		if err == nil {
+			err = r.admitClients(ctx, plan)
 		}
 		return err
 	})
@@ -245,10 +247,10 @@ func (r *clusterRecovery) apply(
 	return report.print(r.app)
 }
 
-// recoverMode restores the cluster's mode in the recovered ranges, and lets c write despite it.
-func recoverMode(ctx context.Context, a *cli.App, c ops.Conn) error {
+// recoverMode calls a method of mode.Switch that gives all ranges one mode again, and reports it.
+func recoverMode(a *cli.App, c ops.Conn, set func(*mode.Switch) error) error {
 	s := mode.New(c)
-	if err := s.Recover(ctx); err != nil {
+	if err := set(s); err != nil {
 		return fmt.Errorf("restore the cluster's mode: %w", err)
 	}
 	if r := s.Record(); r.GetStandby() != nil {
@@ -259,17 +261,27 @@ func recoverMode(ctx context.Context, a *cli.App, c ops.Conn) error {
 	return nil
 }
 
-// writeBack restores the mode, and then the data of state, unless that is nil.
+// admitClients returns to the mode from before the recovery. It precedes the end of the plan, so
+// that a repeated command does it too. That one's write-back keeps what clients have written.
+func (r *clusterRecovery) admitClients(ctx context.Context, plan *adminpb.RecoveryPlan) error {
+	if err := restore.CloseUnfinished(ctx, r.nodes.Conn); err != nil {
+		return fmt.Errorf("close the prefixes of unfinished restores: %w", err)
+	}
+	return recoverMode(r.app, r.nodes.Conn,
+		func(s *mode.Switch) error { return s.EndRecovery(ctx, plan.GetMode()) })
+}
+
+// writeBack takes all ranges offline, and writes the data of state.
 func (r *clusterRecovery) writeBack(
-	ctx context.Context, state *writeback.State,
+	ctx context.Context, plan *adminpb.RecoveryPlan, state *writeback.State,
 ) (*writeback.Result, error) {
 	c, err := r.app.Connect(ops.AsObserver(ctx))
 	if err != nil {
 		return nil, err
 	}
 	conn := ops.Conn{Client: c, Timeout: r.app.Timeout}
-	if err := recoverMode(ctx, r.app, conn); err != nil || state == nil {
-		return nil, errors.Join(err, c.Close())
+	if err := mode.New(conn).BeginWriteBack(ctx, plan.GetMode()); err != nil {
+		return nil, errors.Join(fmt.Errorf("take the cluster offline: %w", err), c.Close())
 	}
 	progress := cli.NewProgress(r.app.Stderr)
 	done, err := state.Write(ctx, conn, func(n bulk.Counts) {

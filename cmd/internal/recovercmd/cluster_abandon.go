@@ -41,6 +41,12 @@ func (r *clusterRecovery) abandon(ctx context.Context, id string) (err error) {
 	}
 	plan := plans[i]
 	plan.Abandoned = plan.GetAbandoned() || !plan.GetFinished()
+	if !plan.GetFinished() && s.HoldsOffline() {
+		// A plan must also be abandonable while some ranges cannot serve.
+		if err := r.admitClients(ctx, plan); err != nil {
+			r.app.Logf("note   the recovered ranges stay offline until another recovery, or flotilla mode read-write --force: %v", err)
+		}
+	}
 	if err := r.nodes.Finish(ctx, s, plan); err != nil {
 		return err
 	}

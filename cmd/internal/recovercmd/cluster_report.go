@@ -102,9 +102,6 @@ func newReport(p *planner.ClusterPlan, s *planner.Survey) *report {
 	if m := s.Mode(); m.GetMode() != metapb.Mode_MODE_READ_WRITE {
 		r.Warnings = append(r.Warnings, "The cluster stays "+humanize.Printable(m.Summary())+".")
 	}
-	if warning := lateWarning(s); warning != "" {
-		r.Warnings = append(r.Warnings, warning)
-	}
 	return r
 }
 
@@ -116,16 +113,6 @@ func abandonedWarning(s *planner.Survey) string {
 		text += fmt.Sprintf(" Its backup may not have been written back, and keyspaces may still refuse clients: get that data with flotilla restore --at %d.", b.GetCheckpoint())
 	}
 	return text
-}
-
-// lateWarning says when a late write-back undoes a deletion. It returns "" within the GC window.
-func lateWarning(s *planner.Survey) string {
-	p := s.Unfinished()
-	if !s.Late() || p.GetBackup() == nil {
-		return ""
-	}
-	return fmt.Sprintf("The recovery began at %s. A key that a client has deleted since then comes back if its history is gone, which can happen on a node that joined later, or for lack of space.",
-		formatMillis(hlc.Timestamp(p.GetStarted()).Wall()))
 }
 
 // warnOfFaults lists the sources that have disk errors.
@@ -247,7 +234,7 @@ func (r *report) printSummary(line func(string, ...any)) {
 		line("Acknowledged writes to these spans since %s may be lost.", formatMillis(hlc.Timestamp(earliest).Wall()))
 	}
 	if r.Backup != nil {
-		line("The backup ends at %s. Until the command ends, clients may read older data.", formatMillis(r.Backup.Checkpoint.UnixMillis))
+		line("The backup ends at %s. The cluster is offline while it is written back.", formatMillis(r.Backup.Checkpoint.UnixMillis))
 		return
 	}
 	line("No backup is used (see --backup). Each time is that of the replica's last known write, so it is early for an idle span.")

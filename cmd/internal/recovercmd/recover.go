@@ -133,7 +133,8 @@ func (s *rangeRecovery) restoreMode(ctx context.Context) {
 	if status, _ := current.Read(ctx); status == nil {
 		return
 	}
-	if err := recoverMode(ctx, s.app, c); err != nil {
+	err := recoverMode(s.app, c, func(m *mode.Switch) error { return m.Recover(ctx) })
+	if err != nil {
 		s.app.Logf("warning: %v; once all ranges are available, set it again with flotilla mode, or restart a standby with --replace", err)
 	}
 }

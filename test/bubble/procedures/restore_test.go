@@ -1,0 +1,262 @@
+package procedures
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/backup/target"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/recipes"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/server"
+	"github.com/flotilla-kv/flotilla/test/bubble"
+)
+
+// backedUp is a cluster with a backup in a directory.
+type backedUp struct {
+	cluster
+	dir string
+}
+
+func (c cluster) withBackup() backedUp {
+	b := backedUp{c, filepath.Join(c.t.TempDir(), "backup")}
+	b.run("backup", "init", b.flag(), "--no-encryption")
+	b.backUp()
+	return b
+}
+
+func (b backedUp) flag() string { return "--backup=" + b.dir }
+
+func (b backedUp) backUp() { b.run("backup", "run", b.flag(), "--once", "--every", "1h") }
+
+func (b backedUp) restore(flags ...any) string {
+	b.t.Helper()
+	return b.run(append([]string{"restore", b.flag()}, strings.Fields(fmt.Sprintln(flags...))...)...)
+}
+
+// restoreUntil runs a restore, and calls at for each step until it returns true, which cancels it.
+func (b backedUp) restoreUntil(o restore.Options, at func(restore.Progress) bool) error {
+	return b.Go("restore", nil, func(ctx context.Context, tool bubble.Tool) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		o.Progress = func(p restore.Progress) {
+			if ctx.Err() == nil && at(p) {
+				cancel()
+			}
+		}
+		store, err := target.OpenDir(b.dir)
+		if err != nil {
+			return err
+		}
+		backup, err := format.Open(ctx, store, nil)
+		if err == nil {
+			_, err = restore.Run(ctx, tool.Client, backup, o)
+		}
+		return err
+	}).Wait()
+}
+
+func (c cluster) put(value string, keys ...string) (last uint64) {
+	c.t.Helper()
+	for _, key := range keys {
+		v, err := c.Client().Put(c.t.Context(), []byte(key), []byte(value))
+		c.must(err)
+		last = uint64(v)
+	}
+	return last
+}
+
+// get returns the value of a key, or the error.
+func (c cluster) get(key string, options ...client.GetOption) string {
+	ctx, cancel := context.WithTimeout(c.t.Context(), time.Second)
+	defer cancel()
+	got, err := c.Client().Get(ctx, []byte(key), options...)
+	if err != nil {
+		return err.Error()
+	}
+	return string(got.Value)
+}
+
+func (w *world) wantText(got string, parts ...string) {
+	w.t.Helper()
+	for _, part := range parts {
+		if !strings.Contains(got, part) {
+			w.t.Errorf("%q is missing in:\n%s", part, got)
+		}
+	}
+}
+
+func isLoading(p restore.Progress) bool { return p.Step == "restoring" }
+
+func TestAnInterruptedRestoreKeepsItsClientsAway(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1).withBackup()
+		c.run("ranges", "split", "--at", "a/2")
+		then := c.put("then", "a/1", "a/2", "b")
+		for _, scope := range []struct{ prefix, flag, refusal string }{
+			{"a/", "--prefix=a/", `the prefix "a/" refuses reads and writes while it is being restored`},
+			{"", "", "offline (it is being restored)"},
+		} {
+			before := c.put("later", "a/1", "a/2")
+			c.backUp()
+			o := restore.Options{
+				Scope: restore.Scope{Prefix: scope.prefix}, Replace: true,
+				At: hlc.Timestamp(then), AtText: fmt.Sprint(then),
+			}
+			w.wantText(fmt.Sprint(c.restoreUntil(o, isLoading)), "run the same command again")
+			w.wantText(c.get("a/1"), scope.refusal)
+			w.wantText(c.output("kv", "put", "a/3", "lost", "--timeout", "1s"), scope.refusal)
+			w.wantText(c.output("kv", "export", "--timeout", "1s"), scope.refusal)
+			var inside uint64
+			if scope.prefix != "" {
+				inside = c.put("served", "b")
+				c.run("mode", "read-only")
+				c.run("mode", "read-write")
+				w.wantText(c.get("a/2"), scope.refusal)
+				w.wantText(c.output("status"), "the prefix is closed to clients")
+				c.backUp()
+			}
+			w.wantText(c.restore(scope.flag, "--replace --at", then), "resuming")
+			w.wantText(c.get("a/1")+c.get("a/2"), "thenthen")
+			c.awaitHealth()
+			if scope.prefix != "" {
+				w.wantText(c.get("a/1", client.AtVersion(client.Version(before))), "later")
+				w.wantText(c.get("a/1", client.AtVersion(client.Version(inside))), "were being restored")
+				c.backUp()
+				dryRun := []string{"restore", c.flag(), "--replace", "--dry-run", "--at", fmt.Sprint(inside), "--prefix"}
+				w.wantText(fmt.Sprint(c.start(append(dryRun, "a/")...).Wait()), "exited with 1", "was unfinished")
+				c.run(append(dryRun, "b")...)
+				c.restore("--prefix a/ --replace --dry-run --at", before)
+			}
+		}
+	})
+}
+
+func TestARestoreOfAPrefixCanBeRefusedAbandonedOrSuperseded(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1).withBackup()
+		c.put("saved", "a/1", "x/1")
+		c.backUp()
+		o := restore.Options{Scope: restore.Scope{Prefix: "a/", As: "x/copy/"}}
+
+		w.step("a client writes after the first checks")
+		err := c.restoreUntil(o, func(p restore.Progress) bool {
+			if p.Step == "closing the prefix" {
+				_, _ = c.Client().Put(w.t.Context(), []byte("x/copy/1"), []byte("acknowledged"))
+			}
+			return false
+		})
+		if !errors.Is(err, client.ErrConflict) {
+			w.t.Errorf("the restore returned %v", err)
+		}
+		w.wantText(c.get("x/copy/1"), "acknowledged")
+		c.awaitHealth()
+
+		o.Replace = true
+		for _, end := range []string{
+			"--abandon --prefix x/copy/", "--replace --prefix x/", "--replace --skip-backup-check",
+		} {
+			w.step(end)
+			w.wantText(fmt.Sprint(c.restoreUntil(o, isLoading)), "run the same command again")
+			w.wantText(c.get("x/copy/1"), "being restored")
+			c.restore(end)
+			c.put("reopened", "x/copy/1")
+			c.awaitHealth()
+		}
+	})
+}
+
+func TestARestoreOfAPrefixBeforeTheUpgradeIsFinalized(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1, func(c *server.Config) { c.Newest = version.ClosedSpans - 1 }).withBackup()
+		then := c.put("then", "a/1", "a/2")
+		c.run("kv", "del", "a/1")
+		c.put("later", "a/2")
+		c.backUp()
+		w.wantText(c.output("restore", c.flag(), "--prefix", "a/", "--replace"), "upgrade finalize", "mode offline")
+		c.restore("--prefix a/ --undelete --at", then)
+		w.wantText(c.get("a/1")+c.get("a/2"), "thenlater")
+		c.run("mode", "offline")
+		o := restore.Options{
+			Scope: restore.Scope{Prefix: "a/"}, Replace: true, At: hlc.Timestamp(then), AtText: fmt.Sprint(then),
+		}
+		w.wantText(fmt.Sprint(c.restoreUntil(o, isLoading)), "run the same command again")
+		w.wantText(c.output("restore", c.flag(), "--prefix", "a/", "--as", "b/"), "holds the cluster offline")
+		w.wantText(c.output("mode", "read-write"), "a restore is unfinished")
+		c.restore("--prefix a/ --replace --at", then)
+		c.run("mode", "read-write")
+		w.wantText(c.get("a/1")+c.get("a/2"), "thenthen")
+	})
+}
+
+func TestOnlyAFullRestoreTouchesLocks(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c, ctx := w.cluster("a", 1).withBackup(), w.t.Context()
+		session, err := c.Client().NewSession(ctx, time.Minute)
+		w.must(err)
+		lock := func(name string) *recipes.Held {
+			held, err := recipes.NewMutex(c.Client(), []byte(name)).Lock(ctx, session)
+			w.must(err)
+			return held
+		}
+		released := lock("a/released")
+		then := c.put("then", "a/1")
+		w.must(released.Unlock(ctx))
+		held := lock("a/held")
+		c.run("kv", "del", "a/1")
+		c.backUp()
+		for _, how := range []string{"--undelete", "--replace", "--as b/"} {
+			c.restore("--prefix a/ --at", then, how)
+			if list := c.run("locks"); strings.Contains(list, "released") || !strings.Contains(list, "a/held") {
+				w.t.Errorf("after %s, the locks are:\n%s", how, list)
+			}
+		}
+		w.must(held.Unlock(ctx))
+		if file := c.restore("--out - --at", then); strings.Contains(file, "released") {
+			w.t.Errorf("the file has the keys of a lock:\n%s", file)
+		}
+		c.restore("--replace --skip-backup-check --at", then)
+		w.wantText(c.run("locks"), "a/released")
+		if keys := c.run("kv", "scan"); strings.Contains(keys, "released") {
+			w.t.Errorf("the keys of a lock have become data:\n%s", keys)
+		}
+	})
+}
+
+func TestARecoveryServesNoClientBeforeItsWriteBack(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 3).withBackup()
+		survivor, lost := c.Nodes[0], slices.Clone(c.Nodes[1:])
+		others := []bubble.Place{lost[0], lost[1], c.Tools, w.Clients}
+		w.Cut(survivor, others...)
+		c.put("only in the backup", "missed")
+		c.backUp()
+		for _, n := range lost {
+			c.Remove(n)
+		}
+		w.Heal(survivor, others...)
+		time.Sleep(15 * time.Second) // until it has noticed
+		command := []string{"recover", "--gone", "n2,n3", c.flag(), "--save", w.t.TempDir()}
+		plan := regexp.MustCompile(`--apply \w+`).FindString(c.run(command...))
+		c.Separate(10*ms, c.Site, c.Tools) // gives the reader time between the steps
+		recovery := c.start(append(command, strings.Fields(plan)...)...)
+		for ; recovery.Running(); time.Sleep(5 * ms) {
+			if got := c.get("missed"); strings.Contains(got, "not found") {
+				w.t.Fatalf("during the recovery: %s", got)
+			}
+		}
+		w.must(recovery.Wait())
+		w.wantText(c.get("missed"), "only in the backup")
+		c.put("reopened", "missed")
+	})
+}
