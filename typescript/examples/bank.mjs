@@ -8,10 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client } from "flotilla-kv";
 
-const db = new Client(process.env.FLOTILLA_API_ENDPOINTS, {
-  strictUndefined: true,
-  log: console.warn,
-});
+const db = new Client(process.env.FLOTILLA_API_ENDPOINTS, { log: console.warn });
 const shutdown = new AbortController();
 
 /** Takes the client, or a transaction to join. */

@@ -53,6 +53,8 @@ export class Attempt extends Snapshot {
   failedCheck: { error: unknown } | undefined;
   /** The version of its writes, once they are committed. */
   committed = 0n;
+  /** Its writes are those of a lock or election. */
+  ofLock = false;
   #ended = false;
   #reads = 0;
   #readAt = now();
@@ -110,6 +112,7 @@ export class Attempt extends Snapshot {
       try {
         this.#needsValidation ||= this.version !== 0n; // a read without one is current by itself
         const page = await super.read(context, request, maxBytes);
+        this.hasPosition = true;
         if (!this.#ended && !this.keeper.held.has(this)) this.#hold(request);
         return page;
       } catch (error) {
@@ -219,7 +222,11 @@ export class Attempt extends Snapshot {
       retry_token: token,
     };
     const cluster = this.cluster || (token && retry.cluster);
-    const version = await transport.commit(this.context, request, cluster);
+    const version = await transport.commit(
+      { ...this.context, ofLock: this.ofLock },
+      request,
+      cluster,
+    );
     if (writes.length > 0) this.committed = version;
   }
 

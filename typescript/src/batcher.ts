@@ -91,7 +91,8 @@ class Batch implements Listener {
       return `{"${path}":${body},"timeout_ms":${ms}${limit}}`;
     });
     const body = `{"calls":[${calls.join(",")}]}`;
-    const outgoing = { path: "batch" as const, body, timeoutMs, stallMs, cluster };
+    const lockCalls = parts.flatMap(({ call }, index) => (call.request.ofLock ? [index] : []));
+    const outgoing = { path: "batch" as const, body, timeoutMs, stallMs, cluster, lockCalls };
     this.exchange = new Exchange(pipeline.route, target, outgoing, this);
     this.waiting = new Map(parts.entries());
     [this.uploading, this.#unanswered] = [body.length, parts.length];

@@ -5,7 +5,7 @@
 
 import * as errors from "./errors.js";
 import { Exchange, type Listener } from "./exchange.js";
-import { Failure, Refusal } from "./failure.js";
+import { Failure, ForeignCluster, Refusal } from "./failure.js";
 import type { Route } from "./route.js";
 import type { Semaphore } from "./semaphore.js";
 import type { Target } from "./targets.js";
@@ -36,6 +36,8 @@ export interface Request {
   cluster: string;
   /** An attempt without an answer makes the outcome unknown. */
   writes?: boolean | undefined;
+  /** It is a lock's or an election's own commit. */
+  ofLock: boolean;
   /** Nodes end each attempt before the next one starts. */
   serial?: boolean | undefined;
   maxBytes?: number | undefined;
@@ -69,6 +71,8 @@ export interface Attempt {
 export interface Answer<M> {
   message: M;
   exchange: Exchange;
+  /** Another attempt may have run too. */
+  repeated: boolean;
 }
 
 /** These answers hold for every attempt with a request ID. */
@@ -114,7 +118,7 @@ export class Call {
     );
     this.#unlisten = onAbort(request.scope, (reason) => this.#abort(reason));
     if (request.batching) request.batching.calls++;
-    this.#next();
+    this.#beginRound();
   }
 
   /** Notes that an attempt is being sent, and returns the time that a node may take for it. */
@@ -131,7 +135,7 @@ export class Call {
     this.#remove(attempt);
     this.#finish(true);
     exchange.noteAnswer(true);
-    this.resolve({ message, exchange });
+    this.resolve({ message, exchange, repeated: this.#inDoubt });
   }
 
   fail(attempt: Attempt, exchange: Exchange, error: Failure | errors.FlotillaError): void {
@@ -185,9 +189,19 @@ export class Call {
     return this.#deadline ?? Math.max(this.#queuedAt, progressAt) + timeoutMs;
   }
 
+  #beginRound(): void {
+    const survey = this.route.survey(this.overdueMs);
+    if (survey) this.#stopWaiting = survey.enqueue(() => this.#next());
+    else this.#next();
+  }
+
   #next(): void {
     const { batching, stuckLane } = this.request;
     this.#latest = undefined;
+    if (this.route.failure) {
+      this.#end(new errors.InvalidArgument(this.route.failure.message));
+      return;
+    }
     if (this.#deadline !== undefined && now() >= this.#deadline) return; // the timer ends the call
     if (batching && this.#fitsBatch) {
       const alone = batching.calls === 1 || this.#failures > 0;
@@ -202,7 +216,7 @@ export class Call {
 
   #send(slot: Semaphore): void {
     this.#slot = slot;
-    const { path, body, cluster, maxBytes, stream, serial } = this.request;
+    const { path, body, cluster, maxBytes, stream, serial, ofLock } = this.request;
     const timeoutMs = this.begin();
     const stallMs = this.overdueMs * (serial ? 1.1 : 1);
     const outgoing = {
@@ -210,6 +224,7 @@ export class Call {
       body,
       cluster,
       maxBytes,
+      lockCalls: ofLock ? [0] : [],
       stallMs,
       timeoutMs: stream ? undefined : timeoutMs,
     };
@@ -256,7 +271,11 @@ export class Call {
     const unreachable = cause instanceof Failure && cause.unreachable;
     // An attempt that the deadline cuts short says little, and so does a closed port.
     const telling = now() < this.#due() && !(unreachable && this.#last?.cause instanceof Refusal);
-    if (!this.#last || telling) this.#last = { target, cause };
+    // Only the user can correct the endpoints, so no other cause hides that one.
+    const hides = this.#last?.cause instanceof ForeignCluster;
+    if (!this.#last || cause instanceof ForeignCluster || (telling && !hides)) {
+      this.#last = { target, cause };
+    }
     if (cause instanceof Refusal) this.#refusals.push(cause);
     else this.#reached ||= !unreachable;
     if (!throttled || this.#failures % throttledAttempts === 0) this.tried.push(target);
@@ -287,7 +306,7 @@ export class Call {
 
   #pause(ms: number): void {
     this.#latest = undefined;
-    const timer = after(ms, () => this.#next());
+    const timer = after(ms, () => this.#beginRound());
     this.#stopWaiting = () => timer.cancel();
   }
 

@@ -16,14 +16,14 @@ import {
   deleteOf,
   putOf,
   spanToDelete,
-  type UndefinedOptions,
 } from "./options.js";
+import { decodePosition } from "./position.js";
 import { Retrier } from "./retry.js";
 import { Route } from "./route.js";
 import { Session } from "./session.js";
 import { Keeper, Snapshot } from "./snapshot.js";
 import { usualPort } from "./targets.js";
-import { iterate, Reader } from "./transaction.js";
+import { iterate, View } from "./transaction.js";
 import { type Context, Transport } from "./transport.js";
 import type * as types from "./types.js";
 import type { CallOptions, Conditions, Data, JsonRow, SnapshotOptions } from "./types.js";
@@ -46,7 +46,7 @@ const defaultEndpoint = `127.0.0.1:${usualPort}`; // the first node of "make clu
  * once. While it is idle, it does not keep the process alive.
  *
  * Overlapping calls are not ordered, so await a write before a call that depends on it. The guide
- * describes the exception: a few overlapping writes to one key take effect in call order.
+ * describes the exception: overlapping writes leave a key as if they had run in call order.
  */
 export class Client {
   readonly #transport: Transport;
@@ -54,7 +54,6 @@ export class Client {
   readonly #retrier: Retrier;
   readonly #locks: Locks;
   readonly #order: WriteOrder;
-  readonly #undefined: UndefinedOptions;
 
   /**
    * @param endpoints The nodes' `--api` addresses, as an array or separated by commas. The default
@@ -68,7 +67,6 @@ export class Client {
     this.#retrier = new Retrier(this.#keeper);
     this.#locks = new Locks(this.#retrier);
     this.#order = new WriteOrder(this.#transport);
-    this.#undefined = this.#transport.route.undefinedOptions;
   }
 
   /**
@@ -118,23 +116,19 @@ export class Client {
    * Iterates in order over the keys with a prefix, from one snapshot. Pages are fetched as the loop
    * needs them. The snapshot is kept while the loop takes a row at least every ten minutes.
    */
-  scan(
-    prefix: Data,
-    options: types.ScanOptions & SnapshotOptions = {},
-  ): AsyncIterableIterator<JsonRow> {
+  scan(prefix: Data, options: types.ScanOptions & SnapshotOptions = {}): types.Scan {
     checkOptions(options, accepted.scan);
-    this.#undefined.check("scan", options);
     const [context, snapshot] = [
       this.#contextOf(options),
       new Snapshot(this.#keeper, options.snapshot),
     ];
-    return iterate(prefix, options, (scan) => snapshot.scan(context, scan));
+    const rows = iterate(prefix, options, (scan) => snapshot.scan(context, scan));
+    return Object.defineProperty(rows, "position", { get: () => snapshot.position }) as types.Scan;
   }
 
   /** Stores a value, and returns its version. */
   async put(key: Data, value: Data, options: types.Lifetime & Conditions = {}): Promise<bigint> {
     checkOptions(options, accepted.put);
-    this.#undefined.check("put", options);
     const k = toKey(key);
     const request = commitOf(putOf(k, value, options), options);
     return this.#order.commit(this.#contextOf(options), k, request);
@@ -143,7 +137,6 @@ export class Client {
   /** Deletes a key, which need not exist, and returns the version of the deletion. */
   async delete(key: Data, options: types.DeleteOptions & Conditions = {}): Promise<bigint> {
     checkOptions(options, accepted.delete);
-    this.#undefined.check("delete", options);
     const k = toKey(key);
     return this.#order.commit(this.#contextOf(options), k, commitOf(deleteOf(k, options), options));
   }
@@ -159,21 +152,23 @@ export class Client {
     options: types.AddOptions & CallOptions = {},
   ): Promise<bigint> {
     checkOptions(options, accepted.add);
-    return this.#add(this.#contextOf(options), toKey(key), delta, options);
+    const k = toKey(key);
+    return this.#order.commit(this.#contextOf(options), k, { writes: [addOf(k, delta, options)] });
   }
 
   /**
    * Adds like {@link add}, and returns the sum just after this addition. That takes a second
-   * request, and the permission to read the key.
+   * request, and the permission to read the key. The default delta is 1.
    */
   async increment(
     key: Data,
-    delta: bigint | number = 1,
-    options: types.AddOptions & CallOptions = {},
+    ...rest: [delta?: bigint | number, options?: types.AddOptions & CallOptions]
   ): Promise<bigint> {
+    const [delta, options = {}] = rest.length > 0 ? rest : [1]; // an undefined delta is an error
     checkOptions(options, accepted.add);
     const [context, k] = [this.#contextOf(options), toKey(key)];
-    const version = await this.#add(context, k, delta, options);
+    const request = { writes: [addOf(k, delta, options)] };
+    const version = await this.#order.commit(context, k, request, true);
     try {
       const [row] = await new Snapshot(this.#keeper, version).rows(context, [k]);
       if (!row) throw new FlotillaError("the key has expired");
@@ -186,12 +181,13 @@ export class Client {
   }
 
   /**
-   * Deletes the keys that `scan` would return. It is not atomic, and outlasts the timeout while it
-   * makes progress. The result is the number of keys that its last attempt has deleted.
+   * Deletes a prefix, or a part of it whose two sides are given. It is not atomic, and outlasts the
+   * timeout while it makes progress. The result is the number of keys that its last attempt has
+   * deleted.
    */
-  async deleteRange(prefix: Data, options: types.DeleteRangeOptions = {}): Promise<number> {
-    const span = spanToDelete(prefix, options, this.#undefined);
-    return span ? deleteRange(this.#transport, this.#contextOf(options), span) : 0;
+  async deleteRange(prefix: Data, ...rest: [options?: types.DeleteRangeOptions]): Promise<number> {
+    const span = spanToDelete(prefix, rest);
+    return span ? deleteRange(this.#transport, this.#contextOf(rest[0] ?? {}), span) : 0;
   }
 
   /**
@@ -208,7 +204,7 @@ export class Client {
     return this.#host(() => this.#retrier.transact(this.#contextOf(options).scope, run));
   }
 
-  /** Like {@link transact}, but also returns the version, for `ifVersion`, `snapshot` or `after`. */
+  /** Like {@link transact}, but also returns the version, for `ifVersion` or `snapshot`. */
   async transactWithVersion<T>(
     run: (tx: types.Transaction<JsonRow>) => T | PromiseLike<T>,
     options: CallOptions = {},
@@ -234,16 +230,15 @@ export class Client {
    * read, it may miss a write that was acknowledged just before the call.
    */
   async view<T>(
-    run: (view: types.Reader<JsonRow>) => T | PromiseLike<T>,
+    run: (view: types.View) => T | PromiseLike<T>,
     options: SnapshotOptions = {},
   ): Promise<T> {
     checkFunction(run);
     checkOptions(options, accepted.get);
-    this.#undefined.check("get", options);
     const attempt = new Attempt(this.#keeper, this.#contextOf(options), options.snapshot);
     try {
       throwIfAborted(attempt.context.scope);
-      return checkResult(await this.#host(async () => run(new Reader(attempt, false))));
+      return checkResult(await this.#host(async () => run(new View(attempt))));
     } finally {
       attempt.end();
     }
@@ -258,16 +253,16 @@ export class Client {
     options: types.WatchOptions = {},
   ): AsyncIterableIterator<types.WatchBatch<JsonRow>> {
     checkOptions(options, accepted.watch);
-    this.#undefined.check("watch", options);
     const span = toSpan(prefix, options);
     if (!span) throw new InvalidArgument("the watch can have no keys: start must be below end");
-    const { after: version = 0n, progress = false } = options;
-    const cluster =
-      version && options.cluster ? options.cluster : this.#transport.route.origin(version);
+    const { after, afterVersion = 0n, progress = false } = options;
+    if (after && afterVersion) throw new InvalidArgument("give only one of after and afterVersion");
+    const from = after ? decodePosition(after) : { version: afterVersion, cluster: "" };
+    from.cluster ||= this.#transport.route.origin(from.version);
     return closable(
       this.#transport,
       this.#contextOf(options).scope,
-      (scope) => watch(this.#transport, scope, span, { version, cluster }),
+      (scope) => watch(this.#transport, scope, span, from),
       (batch) => progress || batch.events.length > 0,
     );
   }
@@ -286,8 +281,9 @@ export class Client {
   }
 
   /**
-   * Waits for a lock, and holds it until the function returns. It is not reentrant. A paused
-   * process can lose it without noticing, so guard writes with `lock.check` or `lock.token`.
+   * Waits for a lock, and holds it until the function returns. If it was lost by then, the call
+   * fails with `SessionEnded`. It is not reentrant. A paused process can lose it without noticing,
+   * so guard writes with `lock.check` or `lock.token`.
    */
   async withLock<T>(
     name: Data,
@@ -297,22 +293,12 @@ export class Client {
     return this.#host(() => this.#locks.hold(this.#locks.queue(name, true), "", run, options));
   }
 
-  /** Returns the election with a name, which no lock may have. */
+  /** Returns the election with a name. */
   election(name: Data): types.Election {
     const election = new Election(this.#locks, name);
     const campaign = election.campaign.bind(election);
     election.campaign = (value, run, options) => this.#host(() => campaign(value, run, options));
     return election;
-  }
-
-  #add(
-    context: Context,
-    key: Key,
-    delta: bigint | number,
-    options: types.AddOptions,
-  ): Promise<bigint> {
-    this.#undefined.check("add", options);
-    return this.#order.commit(context, key, { writes: [addOf(key, delta, options)] });
   }
 
   #host<T>(run: () => Promise<T>): Promise<T> {
@@ -321,7 +307,6 @@ export class Client {
 
   async #get(keys: Key[], options: SnapshotOptions): Promise<(JsonRow | undefined)[]> {
     checkOptions(options, accepted.get);
-    this.#undefined.check("get", options);
     const snapshot = new Snapshot(this.#keeper, options.snapshot);
     const rows = await snapshot.rows(this.#contextOf(options), keys);
     return rows.map((row) => row && decodeRow(row));

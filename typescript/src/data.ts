@@ -25,6 +25,9 @@ export function describe(value: unknown): string {
   return `of type ${Object.prototype.toString.call(value).slice("[object ".length, -1)}`;
 }
 
+export const isData = (value: unknown): value is Data =>
+  typeof value === "string" || isUint8Array(value);
+
 export function toBuffer(data: unknown, name: string): Buffer {
   if (isUint8Array(data)) return Buffer.from(data.buffer, data.byteOffset, data.byteLength);
   if (typeof data !== "string") {

@@ -50,7 +50,7 @@ export class LockBusy extends FlotillaError {
   override code = "LOCK_BUSY";
 }
 
-/** The snapshot or version is older than the nodes' `--gc-window`, or from another cluster. */
+/** The snapshot or position is older than the nodes' `--gc-window`, or from another cluster. */
 export class VersionTooOld extends FlotillaError {
   override name = "VersionTooOld";
   override code = "VERSION_TOO_OLD";

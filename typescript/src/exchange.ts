@@ -1,13 +1,13 @@
 // One HTTP request and its response. It never retries.
 
 import { Buffer } from "node:buffer";
-import http from "node:http";
-import https from "node:https";
+import type http from "node:http";
 import type { Socket } from "node:net";
 
 import { FlotillaError } from "./errors.js";
-import { Failure, httpFailure, networkFailure } from "./failure.js";
-import type { Route } from "./route.js";
+import { Failure, ForeignCluster, httpFailure, networkFailure } from "./failure.js";
+import { differ, type Route } from "./route.js";
+import { follows, type Lineage, lineageOf } from "./survey.js";
 import type { Target } from "./targets.js";
 import { afterInput, inMicrotask } from "./timers.js";
 import { now, Timer } from "./wait.js";
@@ -43,6 +43,8 @@ export interface Outgoing {
   /** The cluster that has issued the request's versions. */
   cluster: string;
   maxBytes?: number | undefined;
+  /** The indexes of the commits that are a lock's or an election's own. */
+  lockCalls: number[];
 }
 
 export class Exchange {
@@ -52,10 +54,9 @@ export class Exchange {
   stalled = false;
   stallMs: number;
   status = 0;
-  /** The cluster that is answering. */
-  cluster = "";
   /** After the end of a session: how many of its keys had been overwritten, if the node says so. */
   overwrittenKeys: string | string[] | undefined;
+  #lineage: Lineage = { cluster: "", predecessors: [] };
   #singleUse = false;
   #expectedCluster: string;
   #request: http.ClientRequest | undefined;
@@ -83,6 +84,11 @@ export class Exchange {
     } catch (error) {
       inMicrotask(() => this.#failOnNetwork(error as Error));
     }
+  }
+
+  /** The cluster that is answering. */
+  get cluster(): string {
+    return this.#lineage.cluster;
   }
 
   /** The server may have received the whole request. */
@@ -129,12 +135,13 @@ export class Exchange {
   /** Notes that the node has served a call, or has refused it for good. */
   noteAnswer(succeeded: boolean): void {
     const { route } = this;
+    route.answered = true;
     route.targets.noteAnswer(this.target, this.began);
     if (succeeded) route.singleUse = this.#singleUse;
     // An expected answer is no news. If it is late, it must not take the client back.
     if (this.cluster !== this.#expectedCluster) {
       this.#expectedCluster = this.cluster;
-      route.noteCluster(this.cluster);
+      route.noteCluster(this.#lineage, this.target);
     }
   }
 
@@ -165,27 +172,20 @@ export class Exchange {
   }
 
   #send(): void {
-    const { endpoint, address, agent } = this.target;
-    const { path, body, timeoutMs, cluster, maxBytes } = this.outgoing;
+    const { path, body, timeoutMs, cluster, maxBytes, lockCalls } = this.outgoing;
     const { authorization } = this.route.credentials;
     const headers: http.OutgoingHttpHeaders = {
-      Host: endpoint.authority,
       "Content-Type": "application/json",
       "Content-Length": Buffer.byteLength(body),
+      // Without it, a node takes the client for one that may see and write the keys of locks.
+      "Flotilla-Lock-Calls": lockCalls.join(",") || "none",
     };
     if (authorization) headers.Authorization = authorization;
     if (cluster) headers["Flotilla-Cluster"] = cluster;
+    if (this.#expectedCluster) headers["Flotilla-Follows"] = this.#expectedCluster;
     if (maxBytes) headers["Flotilla-Max-Bytes"] = maxBytes;
-    const options: https.RequestOptions = {
-      agent,
-      headers,
-      host: address,
-      port: endpoint.port,
-      method: "POST",
-      path: timeoutMs === undefined ? `/v1/${path}` : `/v1/${path}?timeout=${timeoutMs}ms`,
-    };
-    if (endpoint.tls && endpoint.isName) options.servername = endpoint.host;
-    const request = (this.#request = (endpoint.tls ? https : http).request(options));
+    const url = timeoutMs === undefined ? `/v1/${path}` : `/v1/${path}?timeout=${timeoutMs}ms`;
+    const request = (this.#request = this.target.request("POST", url, headers));
     request.on("response", (response) => this.#receive(response));
     // If the request is cancelled before it has its socket, Deno loses that without closing it.
     request.on("socket", (socket) => {
@@ -237,7 +237,7 @@ export class Exchange {
     this.#response = response;
     this.#connected = true;
     this.status = response.statusCode ?? 0;
-    this.cluster = String(response.headers["flotilla-cluster"] ?? "");
+    this.#lineage = lineageOf(response);
     this.#singleUse = response.headers["flotilla-single-use-ids"] === "true";
     this.overwrittenKeys = response.headers["flotilla-overwritten-keys"];
     const { path } = this.outgoing;
@@ -275,7 +275,18 @@ export class Exchange {
     }
   }
 
+  /**
+   * Nodes of the previous release ignore Flotilla-Follows, and a new client's first requests lack
+   * it. So the check is repeated here, just before the answer could change the client's cluster.
+   */
+  #isForeign(): boolean {
+    const { cluster } = this.route;
+    if (this.cluster === this.#expectedCluster || !differ(this.cluster, cluster)) return false;
+    return !follows(this.#lineage, cluster);
+  }
+
   #decode(text: string): object {
+    if (this.#isForeign()) return new ForeignCluster(this.cluster, this.route.cluster);
     try {
       const message = JSON.parse(text) as { error?: ErrorMessage };
       if (typeof message.error?.maybe_applied === "boolean") {

@@ -9,6 +9,15 @@ export class Failure extends Error {
   unreachable = false;
 }
 
+/** The node belongs to an unrelated cluster. A proxy may have tried another node before it. */
+export class ForeignCluster extends Failure {
+  constructor(found: string, own: string) {
+    super(
+      `it belongs to cluster ${found}, which has not taken over from this client's cluster ${own}: correct the endpoints, or create a new client to use that cluster`,
+    );
+  }
+}
+
 /** A server has turned a request away, and would do so again. Another server may accept it. */
 export class Refusal extends Failure {
   override notRun = true;

@@ -2,9 +2,9 @@
 
 import { Buffer } from "node:buffer";
 
-import { decodeRow, describe, keyBytes, spanOfKey, toBuffer, toKey } from "./data.js";
+import { decodeRow, describe, keyBytes, quote, spanOfKey, toBuffer, toKey } from "./data.js";
 import { InvalidArgument, SessionEnded, Unavailable } from "./errors.js";
-import { accepted, checkFunction, checkOptions } from "./options.js";
+import { accepted, checkFunction, checkOptions, checkResult } from "./options.js";
 import type { Retrier } from "./retry.js";
 import { Semaphores } from "./semaphore.js";
 import { Session } from "./session.js";
@@ -27,9 +27,14 @@ class Holder implements types.Lock, types.Leadership {
   readonly #session: Session;
   /** The application has taken the session, and so may have made it oversized. */
   #shared = false;
+  /** A check has found that it is not held. */
+  #failedCheck = false;
+  /** Its own key, and perhaps the ticket key. */
+  readonly #sessionKeys: number;
   declare readonly session: Session;
 
-  constructor(queue: WaitQueue, entry: Entry, session: Session) {
+  constructor(queue: WaitQueue, entry: Entry, session: Session, sessionKeys: number) {
+    this.#sessionKeys = sessionKeys;
     this.#queue = queue;
     this.#entry = entry;
     this.#session = session;
@@ -83,7 +88,33 @@ class Holder implements types.Lock, types.Leadership {
     if (!this.#session.ended.aborted && queue.exactTimeOf(attempt.version) <= this.token) {
       throw new SessionEnded("the transaction is older than the lock: take the lock first");
     }
+    this.#failedCheck ||= !this.#session.ended.aborted && attempt.version >= entry.version;
     throw this.#queue.lost();
+  }
+
+  /** Reads its keys once more if the end of its session will not tell whether they have changed. */
+  static async verifyIfShared(holder: Holder): Promise<void> {
+    if (!holder.#shared) return;
+    const [session, timeout] = [holder.#session, new AbortController()];
+    const timer = after(session.verifyMs, () => timeout.abort());
+    const scope = [session.ended, timeout.signal];
+    if (await holder.#queue.changedKeys(scope, session, holder.#entry)) holder.#failedCheck = true;
+    timer.cancel();
+  }
+
+  /**
+   * Throws if a holder whose session has ended did not hold the lock until then. The answer to the
+   * session's end shows a recent loss too, without another read.
+   */
+  static checkHeldToEnd(holder: Holder): void {
+    const { loss, overwrittenKeys = 0 } = holder.#session;
+    if (loss) {
+      const message = `${quote(holder.#queue.name)} was lost before its function returned: ${loss.message}`;
+      throw new SessionEnded(message, { cause: loss });
+    }
+    // Any waiter overwrites the ticket key, and the application may have attached other keys.
+    const changed = !holder.#shared && overwrittenKeys >= holder.#sessionKeys;
+    if (changed || holder.#failedCheck) throw holder.#queue.lost();
   }
 }
 
@@ -119,11 +150,12 @@ export class Locks {
     };
     const tickets: { taken: boolean; entry?: Entry; session?: Session } = { taken: false };
     try {
-      return await Session.run(transport, scope, settings, async (session) => {
+      const { result, holder } = await Session.run(transport, scope, settings, async (session) => {
         const waiting = [...scope, session.ended];
         tickets.taken = true; // even a commit that fails may be applied
         const entry = await queue.join(waiting, session, value, deadline);
         Object.assign(tickets, { entry, session });
+        const holder = new Holder(queue, entry, session, entry.attached ? 2 : 1);
         await queue.confirmAttachment(waiting, entry);
         await queue.awaitTurn(waiting, session, entry, deadline);
         session.signal.throwIfAborted();
@@ -131,14 +163,18 @@ export class Locks {
         const unlisten = onAbort([session.ended], () => release());
         queue.monitor(session, entry).catch(ignore);
         try {
-          return await run(new Holder(queue, entry, session));
+          const result = checkResult(await run(holder));
+          await Holder.verifyIfShared(holder);
+          return { result, holder };
         } finally {
           unlisten();
         }
       });
+      Holder.checkHeldToEnd(holder);
+      return result;
     } finally {
       const { taken, entry, session } = tickets;
-      const clean = session?.deletedAll && (entry?.attached || !entry?.temporary);
+      const clean = session?.overwrittenKeys === 0 && (entry?.attached || !entry?.temporary);
       if (entry ? !clean : taken && queue.isLock) await cleanUp(queue, transport.closed, entry);
       release();
     }

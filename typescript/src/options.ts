@@ -1,10 +1,10 @@
 // Checks of arguments. JavaScript callers have no compiler, and a misspelled condition or TTL that
-// was ignored would write the wrong thing.
+// was ignored would write the wrong thing. So would one that a lookup has left undefined, as in
+// `{ end: row?.value }`: an option that is present must have a value, unless it is `optional` here.
 
-import process from "node:process";
-
-import { describe, encodeKey, encodeValue, type Key, type Span, toSpan } from "./data.js";
+import { describe, encodeKey, encodeValue, isData, type Key, type Span, toSpan } from "./data.js";
 import { InvalidArgument } from "./errors.js";
+import { isPosition } from "./position.js";
 import type * as types from "./types.js";
 import type * as wire from "./wire.js";
 
@@ -17,15 +17,26 @@ const ofType =
   (v) =>
     typeof v === type ? undefined : `a ${type}`;
 const [flag, text, callback] = [ofType("boolean"), ofType("string"), ofType("function")];
-const checkedLater: Check = () => undefined;
-const has = (v: unknown, name: string): boolean => typeof v === "object" && v !== null && name in v;
+const has = (v: unknown, name: string): v is object => typeof v === "object" && !!v && name in v;
 
-const signal: Check = (v) => (has(v, "aborted") ? undefined : "an AbortSignal");
-const session: Check = (v) => (has(v, "id") ? undefined : "the session that withSession provides");
-const version: Check = (v) =>
-  typeof v === "bigint" && v > 0n && v < 1n << 64n
+/** For an option whose default cannot change what a call writes, or where it reads. */
+const optional =
+  (check: Check): Check =>
+  (v) =>
+    v === undefined ? undefined : check(v);
+
+const [checkedLater, optionalFlag] = [optional(() => undefined), optional(flag)];
+const data: Check = (v) => (isData(v) ? undefined : "a string or a Uint8Array");
+const nonEmpty: Check = (v) => (isData(v) && v.length > 0 ? undefined : "a full key");
+const signal = optional((v) => (has(v, "aborted") ? undefined : "an AbortSignal"));
+const isId = (v: unknown): boolean => typeof v === "bigint" && v > 0n && v < 1n << 64n;
+const session: Check = (v) =>
+  has(v, "id") && isId(Reflect.get(v, "id")) ? undefined : "the session that withSession provides";
+const version: Check = (v) => (isId(v) ? undefined : "a version, which is a bigint above 0n");
+const position: Check = (v) =>
+  isPosition(v)
     ? undefined
-    : "a version, which is a bigint above 0n";
+    : "the position of a watch's batch, a scan or a view (to read the history after a version, use afterVersion)";
 const count: Check = (v) =>
   v === Infinity || (Number.isSafeInteger(v) && (v as number) >= 0)
     ? undefined
@@ -35,31 +46,36 @@ const between =
   (v) =>
     typeof v === "number" && v >= min && v <= max ? undefined : wanted;
 const millis = between(Number.MIN_VALUE, Number.MAX_SAFE_INTEGER, "a finite number above 0");
-const sessionTtl = between(1000, 86_400_000, "from 1000 to 86400000 milliseconds");
-const cluster: Check = (v) =>
-  typeof v === "string" && /^\w*$/.test(v) ? undefined : "the cluster of an earlier batch";
+const sessionTtl = optional(between(1000, 86_400_000, "from 1000 to 86400000 milliseconds"));
 
 const call = { signal };
-const bounds = { signal, start: checkedLater, end: checkedLater };
-const scan = { ...bounds, after: checkedLater, limit: count, reverse: flag, keysOnly: flag };
+// An empty start is below every key, as it says. An empty end would select them all instead of none.
+const bounds = { signal, start: data, end: nonEmpty };
+const scan = {
+  ...bounds,
+  after: checkedLater, // the first page has none
+  limit: optional(count),
+  reverse: optionalFlag,
+  keysOnly: optionalFlag,
+};
 const conditions = {
   signal,
   ifExists: flag,
-  ifVersion: (v: unknown) => (v === 0n ? undefined : version(v)),
-  ifValue: checkedLater,
+  ifVersion: (v: unknown) =>
+    v === 0n || isId(v) ? undefined : "a version, or 0n for a key that must not exist",
+  ifValue: data,
 };
 const lifetime = { ttlMs: millis, keepTtl: flag, session };
 
 /** The options of each kind of call. */
 export const accepted = {
   client: {
-    timeoutMs: millis,
-    token: text,
+    timeoutMs: optional(millis),
+    token: optional(text),
     ca: checkedLater,
     cert: checkedLater,
     key: checkedLater,
-    log: callback,
-    strictUndefined: flag,
+    log: optional(callback),
   } satisfies Checks<types.ClientOptions>,
   call,
   get: { signal, snapshot: version },
@@ -67,95 +83,68 @@ export const accepted = {
   put: { ...conditions, ...lifetime },
   delete: { ...conditions, session },
   add: { signal, ttlMs: millis },
-  deleteRange: { ...bounds, allKeys: flag } satisfies Checks<types.DeleteRangeOptions>,
-  watch: { ...bounds, after: version, cluster, progress: flag },
-  session: { signal, ttlMs: sessionTtl, name: text } satisfies Checks<types.SessionOptions>,
-  lock: { signal, ttlMs: sessionTtl, waitMs: between(0, Infinity, "a number of at least 0") },
+  deleteRange: {
+    ...bounds,
+    start: nonEmpty,
+    fromStart: optionalFlag,
+    toEnd: optionalFlag,
+    allKeys: optionalFlag,
+  } satisfies Checks<types.DeleteRangeOptions>,
+  watch: {
+    ...bounds,
+    after: position,
+    afterVersion: version,
+    progress: optionalFlag,
+  } satisfies Checks<types.WatchOptions>,
+  session: {
+    signal,
+    ttlMs: sessionTtl,
+    name: optional(text),
+  } satisfies Checks<types.SessionOptions>,
+  lock: {
+    signal,
+    ttlMs: sessionTtl,
+    waitMs: optional(between(0, Infinity, "a number of at least 0")),
+  },
   txScan: scan satisfies Checks<types.ScanOptions>,
   txPut: lifetime satisfies Checks<types.Lifetime>,
   txDelete: { session },
   txAdd: { ttlMs: millis },
   node: {
     signal,
-    binary: text,
-    flags: (v) =>
+    binary: optional(text),
+    flags: optional((v) =>
       Array.isArray(v) && v.every((flag) => typeof flag === "string" && !flag.includes("\0"))
         ? undefined
         : "an array of strings",
+    ),
   },
 } satisfies Record<string, Record<string, Check>>;
 
-export function checkOptions(options: unknown, checks: Partial<Record<string, Check>>): void {
+export function checkOptions(options: unknown, checks: Record<string, Check>): void {
   if (Object.prototype.toString.call(options) !== "[object Object]") {
     throw new InvalidArgument(`the options are ${describe(options)}: pass an object`);
   }
-  for (const [name, value] of Object.entries(options as object) as [string, unknown][]) {
-    if (value === undefined) continue;
-    if (!Object.hasOwn(checks, name)) {
-      throw new InvalidArgument(
-        `there is no option ${JSON.stringify(name)}: this call takes ${Object.keys(checks).join(", ")}`,
-      );
-    }
-    const wanted = checks[name]?.(value);
-    if (wanted !== undefined) {
-      const isNumber = typeof value === "number" || typeof value === "bigint";
-      const given = isNumber ? `the ${typeof value} ${value}` : describe(value);
-      throw new InvalidArgument(`${name} is ${given}, but must be ${wanted}`);
-    }
+  const given = options as Record<string, unknown>;
+  // This includes inherited options, which the call would also use.
+  for (const name in checks) {
+    const wanted = name in given ? checks[name]?.(given[name]) : undefined;
+    if (wanted === undefined) continue;
+    throw new InvalidArgument(
+      `${name} is ${describeOption(given[name])}, but must be ${wanted}: pass that, or omit ${name}`,
+    );
+  }
+  for (const name in given) {
+    if (Object.hasOwn(checks, name)) continue;
+    throw new InvalidArgument(
+      `there is no option ${JSON.stringify(name)}: remove it, or use one of ${Object.keys(checks).join(", ")}`,
+    );
   }
 }
 
-/** What an option that is `undefined` does, and whether that is harmful enough for a warning. */
-type Effects = readonly (readonly [name: string, effect: string, warns?: boolean])[];
-
-const latest = ["snapshot", "reads the latest data"] as const;
-const noTtl = ["ttlMs", "sets no expiry"] as const;
-const openBounds: Effects = [
-  ["start", "begins at the start of the prefix"],
-  ["end", "continues to the end of the prefix"],
-];
-const effects = {
-  get: [latest],
-  scan: [...openBounds, latest],
-  watch: openBounds,
-  put: [noTtl, ["session", "writes a key that no session deletes", true]],
-  delete: [["session", "deletes the key even if the session has ended", true]],
-  add: [noTtl],
-  deleteRange: [
-    ["start", "deletes from the start of the prefix", true],
-    ["end", "deletes to the end of the prefix", true],
-  ],
-} satisfies Record<string, Effects>;
-
-/** Checks for options that are present but `undefined`, as in `{ end: row?.value }`. */
-export class UndefinedOptions {
-  readonly #warned = new Set<string>();
-
-  constructor(private readonly strict: boolean) {}
-
-  /** The options must have passed `checkOptions`. */
-  check(call: keyof typeof effects, options: object): void {
-    for (const [name, effect, warns] of effects[call] as Effects) {
-      if (!(name in options) || Reflect.get(options, name) !== undefined) continue;
-      this.report(name, "undefined", effect, warns);
-    }
-  }
-
-  /** Reports an option that is present, but counts as absent. */
-  report(name: string, value: "undefined" | "empty", effect: string, warns = false): void {
-    const problem = `${name} is ${value}, so the call ${effect}`;
-    if (this.strict) {
-      throw new InvalidArgument(
-        `${problem}, which strictUndefined refuses: pass a value, or omit ${name} if you mean that`,
-      );
-    }
-    if (!warns || this.#warned.has(problem)) return;
-    this.#warned.add(problem);
-    process.emitWarning(
-      `${problem}: omit ${name} if you mean that, and create the client with strictUndefined: true to refuse such calls`,
-      { type: "FlotillaWarning", code: "FLOTILLA_UNDEFINED_OPTION" },
-    );
-  }
+function describeOption(value: unknown): string {
+  if (typeof value === "number" || typeof value === "bigint") return `the ${typeof value} ${value}`;
+  return isData(value) && value.length === 0 ? "empty" : describe(value);
 }
 
 export function checkFunction(run: unknown): void {
@@ -195,7 +184,7 @@ export function deleteOf(key: Key, options: types.DeleteOptions): wire.Write {
   return withLifetime({ key: encodeKey(key), delete: true }, options);
 }
 
-export function addOf(key: Key, delta: bigint | number, options: types.AddOptions): wire.Write {
+export function addOf(key: Key, delta: unknown, options: types.AddOptions): wire.Write {
   if (
     typeof delta === "bigint" ? delta !== BigInt.asIntN(64, delta) : !Number.isSafeInteger(delta)
   ) {
@@ -208,14 +197,6 @@ export function addOf(key: Key, delta: bigint | number, options: types.AddOption
 export function commitOf(write: wire.Write, options: types.Conditions): wire.CommitRequest {
   const { key } = write;
   const all: wire.Condition[] = [];
-  for (const name of ["ifExists", "ifVersion", "ifValue"] as const) {
-    // As in { ifVersion: row?.version }, which would let every writer of a new key win.
-    if (name in options && options[name] === undefined) {
-      throw new InvalidArgument(
-        `${name} is undefined, which would check nothing: omit it, or for a key that must not exist, pass ifVersion: 0n`,
-      );
-    }
-  }
   if (options.ifExists !== undefined) all.push({ key, exists: options.ifExists });
   if (options.ifVersion) all.push({ key, version: String(options.ifVersion) });
   if (options.ifVersion === 0n) all.push({ key, exists: false });
@@ -223,22 +204,26 @@ export function commitOf(write: wire.Write, options: types.Conditions): wire.Com
   return all.length > 0 ? { conditions: all, writes: [write] } : { writes: [write] };
 }
 
+/**
+ * Returns what a range deletion selects: a prefix alone, two sides, or all keys. It takes the list
+ * of the call's other arguments, because `row && { end: row.value }` must not count as omitted.
+ */
 export function spanToDelete(
   prefix: types.Data,
-  options: types.DeleteRangeOptions,
-  undefinedOptions: UndefinedOptions,
+  rest: [options?: types.DeleteRangeOptions],
 ): Span | undefined {
-  checkOptions(options, accepted.deleteRange);
-  undefinedOptions.check("deleteRange", options);
+  if (rest.length > 0) checkOptions(rest[0], accepted.deleteRange);
+  const [options = {}] = rest;
   const span = toSpan(prefix, options);
-  if (options.end?.length === 0) {
-    throw new InvalidArgument("end is empty: to delete up to the end of the prefix, omit it");
+  const starts = Number(options.start !== undefined) + Number(options.fromStart ?? false);
+  const ends = Number(options.end !== undefined) + Number(options.toEnd ?? false);
+  if (starts !== ends || starts > 1) {
+    throw new InvalidArgument(
+      "a deletion with bounds needs both sides, each once: give start or fromStart: true, and end or toEnd: true",
+    );
   }
   if ((span?.start === "" && span.end === "") !== (options.allKeys ?? false)) {
     throw new InvalidArgument("give either a prefix, a start or an end, or allKeys: true");
-  }
-  if (options.start?.length === 0 && !options.allKeys) {
-    undefinedOptions.report("start", "empty", "deletes from the start of the prefix", true);
   }
   return span;
 }

@@ -1,12 +1,13 @@
 // What the calls of a client share: its targets, and the clusters that it has reached there.
 //
-// A promotion or a restore puts another cluster at the endpoints. The old one may have gone on
-// issuing versions, so each request names the cluster of its own. An empty ID is unknown, as when a
-// proxy drops the header.
+// A client moves only to a cluster that names its own as a predecessor, as after a promotion. Any
+// other is a failed endpoint. The old cluster may have gone on issuing versions, so each request
+// names the cluster of its own. An empty ID is unknown, as when a proxy drops the header.
 
 import { Credentials } from "./credentials.js";
-import { UndefinedOptions } from "./options.js";
-import { Targets } from "./targets.js";
+import type { InvalidArgument } from "./errors.js";
+import { type Lineage, Survey } from "./survey.js";
+import { type Target, Targets } from "./targets.js";
 import type { ClientOptions } from "./types.js";
 import { ignore, sleep } from "./wait.js";
 
@@ -36,11 +37,14 @@ export class Route {
   readonly timeoutMs: number;
   readonly credentials: Credentials;
   readonly targets: Targets;
-  readonly undefinedOptions: UndefinedOptions;
   closed = false;
+  /** A call was answered, perhaps through a proxy that hides the cluster. */
+  answered = false;
+  /** Set for good if the endpoints lead to unrelated clusters. */
+  failure: InvalidArgument | undefined;
   /** The cluster supports single-use request IDs. */
   singleUse = false;
-  /** The last cluster to answer. */
+  /** The client's cluster. */
   cluster = "";
   /** Each sends a session's keep-alive, and never rejects. */
   readonly sessions = new Set<() => Promise<unknown>>();
@@ -49,13 +53,13 @@ export class Route {
   /** To the leader of the sessions. It is 0 before the first session. */
   roundTripMs = 0;
   #lingering: Lingering[] = [];
+  #survey: Survey | undefined;
   readonly #newest = new Map<string, bigint>();
   readonly #log: ((message: string) => unknown) | undefined;
 
   constructor(endpoints: unknown, options: ClientOptions) {
     this.timeoutMs = options.timeoutMs ?? defaultTimeoutMs;
     this.#log = options.log;
-    this.undefinedOptions = new UndefinedOptions(options.strictUndefined ?? false);
     this.credentials = new Credentials(options, (message) => this.log(message));
     this.targets = new Targets(endpoints, this.credentials);
   }
@@ -63,6 +67,23 @@ export class Route {
   /** The application's function runs later, so that it can neither fail nor reenter a call. */
   log(message: string): void {
     if (this.#log) Promise.resolve(message).then(this.#log).catch(ignore);
+  }
+
+  /** Returns the survey for which a call has to wait before a round of attempts, if any. */
+  survey(waitMs: number): Survey | undefined {
+    if (this.#survey?.concluded === false) return this.#survey;
+    if (this.cluster || this.answered || this.failure || this.targets.isSingle) return undefined;
+    this.#survey?.cancel();
+    return (this.#survey = new Survey(this.targets, waitMs, (result) => {
+      if (typeof result !== "string") this.failure ??= result;
+      else if (result) this.#moveTo(result);
+    }));
+  }
+
+  /** Closes the connections that no call is using. */
+  disconnect(): void {
+    this.#survey?.cancel();
+    this.targets.disconnect();
   }
 
   linger(request: Lingering): void {
@@ -75,9 +96,16 @@ export class Route {
     this.roundTripMs = Math.min(ms, 2 * this.roundTripMs || maxRoundTripMs, maxRoundTripMs);
   }
 
-  noteCluster(cluster: string): void {
+  /** Notes an answer that a call has accepted, from a cluster that it did not expect. */
+  noteCluster(lineage: Lineage, target: Target): void {
+    if (!lineage.cluster) return;
+    this.#survey?.noteAnswer(lineage, target);
+    this.#moveTo(lineage.cluster);
+  }
+
+  #moveTo(cluster: string): void {
     const previous = this.cluster;
-    this.cluster = cluster || previous;
+    this.cluster = cluster;
     if (!differ(cluster, previous)) return;
     this.log(`cluster ${cluster} has replaced cluster ${previous}`);
     this.targets.disconnect();

@@ -26,6 +26,10 @@ export class Queue<T> {
     return () => this.#remove(link);
   }
 
+  *[Symbol.iterator](): Iterator<T> {
+    for (let link = this.#first; link; link = link.next) yield link.value;
+  }
+
   shift(): T | undefined {
     const link = this.#first;
     if (link) this.#remove(link);

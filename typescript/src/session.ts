@@ -36,8 +36,10 @@ const exitRoundTrips = 8;
 export class Session implements types.Session {
   /** Aborts when the session may have ended. */
   readonly ended: AbortSignal;
-  /** A node has reported that the session's end has deleted all its keys. */
-  deletedAll = false;
+  /** After its end: how many of its keys had been deleted or overwritten, if a node has said so. */
+  overwrittenKeys: number | undefined;
+  /** Set if it may have ended before its function did. It is final once `run` has returned. */
+  loss: SessionEnded | undefined;
   readonly #ender = new AbortController();
   /** Also aborts with the caller's signal, which asks the function to return. */
   readonly #stopper = new AbortController();
@@ -72,6 +74,8 @@ export class Session implements types.Session {
       session.#start(scope);
       return checkResult(await run(session));
     } finally {
+      session.#checkExpiry();
+      if (session.ended.aborted) session.loss = session.ended.reason as SessionEnded;
       session.#end(new SessionEnded("the session's function has returned"));
       const ms = Math.max(
         isAborted(scope) ? abortedExitMs : exitMs,
@@ -113,6 +117,10 @@ export class Session implements types.Session {
   get signal(): AbortSignal {
     this.#checkExpiry(); // the timer is late if the event loop was blocked
     return this.#stopper.signal;
+  }
+
+  get #name(): string {
+    return `session ${this.id.toString(16).padStart(16, "0")}`;
   }
 
   /** How often its lock reads its keys. With one failover, that fits a keep-alive interval. */
@@ -198,7 +206,7 @@ export class Session implements types.Session {
 
   #lose(reason: string, error?: SessionEnded): void {
     if (this.ended.aborted) return;
-    const message = `session ${this.id.toString(16).padStart(16, "0")} has ended: ${reason}`;
+    const message = `${this.#name} has ended: ${reason}`;
     this.#transport.route.log(message);
     this.#end(error ?? new SessionEnded(message));
   }
@@ -219,8 +227,13 @@ export class Session implements types.Session {
       const expectedMs = Math.min(exitRoundTrips * route.roundTripMs, (limit * 2) / 3);
       const options = { timeoutMs: limit, overdueMs: Math.max(overdueAfter(limit), expectedMs) };
       const context = { scope: closed, lane: "lock" } as const;
-      const { exchange } = await this.#transport.call(context, "end-session", request, options);
-      this.deletedAll = exchange.overwrittenKeys === "0";
+      const answer = await this.#transport.call(context, "end-session", request, options);
+      const { overwrittenKeys } = answer.exchange;
+      if (overwrittenKeys !== undefined) this.overwrittenKeys = Number(overwrittenKeys);
+      // Neither its TTL nor another attempt of this call explains that it is gone.
+      if (!answer.message.found && !answer.repeated && now() < this.#until) {
+        this.loss ??= new SessionEnded(`${this.#name} was ended by someone else`);
+      }
     } catch (error) {
       if (isAborted(closed) || now() >= this.#until) return;
       route.log(

@@ -1,6 +1,8 @@
 // Reads at one version, and what protects that from garbage collection while they are slow.
 
 import { encodeKey, encodeSpan, type Key, type Span, spanOfKey } from "./data.js";
+import { InvalidArgument } from "./errors.js";
+import { encodePosition } from "./position.js";
 import type { Context, Transport } from "./transport.js";
 import { ignore, now, type Scope, sleep, throwIfAborted } from "./wait.js";
 import type { ReadRequest, Responses, Row } from "./wire.js";
@@ -94,6 +96,8 @@ export class Snapshot {
   /** The request of the only scan that reads this snapshot, if there is one. */
   nextPage: ReadRequest | undefined;
   usedAt = 0;
+  /** It has read the keys that a watch would continue. */
+  protected hasPosition = false;
 
   constructor(
     readonly keeper: Keeper,
@@ -101,6 +105,17 @@ export class Snapshot {
     cluster = "",
   ) {
     this.cluster = cluster || keeper.transport.route.origin(version);
+  }
+
+  /**
+   * A read keeps later writes to its keys above the snapshot, so that a watch cannot skip them.
+   * Without a read, not even a version that the application has passed is a position.
+   */
+  get position(): string {
+    if (this.hasPosition) return encodePosition(this);
+    throw new InvalidArgument(
+      "there is no position yet: first read the keys that you will watch, with a scan to the end of its span or in a view",
+    );
   }
 
   async read(
@@ -153,6 +168,7 @@ export class Snapshot {
           throwIfAborted(context.scope);
           yield row;
         }
+        this.hasPosition ||= !cursor;
       }
     } finally {
       this.keepFor(undefined, span);

@@ -41,6 +41,21 @@ export class Target {
       : new http.Agent(options));
   }
 
+  request(method: string, path: string, headers: http.OutgoingHttpHeaders): http.ClientRequest {
+    const { endpoint, agent, address: host } = this;
+    headers.Host = endpoint.authority;
+    const options: https.RequestOptions = {
+      agent,
+      headers,
+      host,
+      port: endpoint.port,
+      method,
+      path,
+    };
+    if (endpoint.tls && endpoint.isName) options.servername = endpoint.host;
+    return (endpoint.tls ? https : http).request(options);
+  }
+
   /**
    * Counts a wait that ends now without an answer, and returns the total since the last answer.
    * Waits that overlap count once, so that cancelling many calls together proves nothing.
@@ -79,6 +94,7 @@ class Endpoint {
   hint: string;
   targets: Target[];
   #lookedUpAt = -Infinity;
+  #lookup = Promise.resolve();
 
   constructor(
     text: string,
@@ -114,11 +130,25 @@ class Endpoint {
     this.targets = [new Target(this, this.host)];
   }
 
+  /** The name has not been found yet, so it may have any number of addresses. */
+  get isUnresolved(): boolean {
+    return this.isName && this.targets[0]?.address === this.host;
+  }
+
+  /** Resolves once the targets are current, or the lookup has failed. */
+  lookedUp(): Promise<void> {
+    this.refresh(minLookupMs);
+    return this.#lookup;
+  }
+
   /** Looks up the name in the background. If that fails, the known addresses stay in use. */
   refresh(maxAgeMs: number): void {
     if (!this.isName || now() - this.#lookedUpAt < maxAgeMs) return;
     this.#lookedUpAt = Infinity;
+    const { promise, resolve } = Promise.withResolvers<undefined>();
+    this.#lookup = promise;
     dns.lookup(this.host, { all: true }, (error, found) => {
+      resolve(undefined);
       this.#lookedUpAt = now();
       if (error || found.length === 0) return;
       const known = this.targets;
@@ -132,12 +162,12 @@ class Endpoint {
 
 /** All calls use one target until it fails, and then the one that failed least recently. */
 export class Targets {
-  readonly #endpoints: Endpoint[];
+  readonly endpoints: Endpoint[];
   #current: Target | undefined;
 
   constructor(endpoints: unknown, credentials: Credentials) {
     const listed: unknown[] = Array.isArray(endpoints) ? endpoints : [endpoints];
-    this.#endpoints = listed.flatMap((list) => {
+    this.endpoints = listed.flatMap((list) => {
       if (typeof list !== "string") {
         throw new InvalidArgument(
           `an endpoint is ${describe(list)}: pass "HOST:PORT,HOST:PORT" first, and then the options`,
@@ -146,18 +176,23 @@ export class Targets {
       const texts = list.split(",").map((text) => text.trim());
       return texts.filter(Boolean).map((text) => new Endpoint(text, credentials));
     });
-    if (this.#endpoints.length === 0) {
+    if (this.endpoints.length === 0) {
       throw new InvalidArgument("there are no endpoints: pass the --api address of a node");
     }
   }
 
   get all(): Target[] {
-    return this.#endpoints.flatMap((endpoint) => endpoint.targets);
+    return this.endpoints.flatMap((endpoint) => endpoint.targets);
+  }
+
+  /** There is known to be only one address. */
+  get isSingle(): boolean {
+    return this.all.length === 1 && !this.endpoints[0]?.isUnresolved;
   }
 
   /** Returns the target for an attempt, if possible one that its call has not tried. */
   choose(tried: readonly Target[]): Target {
-    for (const endpoint of this.#endpoints) endpoint.refresh(maxLookupMs);
+    for (const endpoint of this.endpoints) endpoint.refresh(maxLookupMs);
     const current = this.#current;
     if (current?.endpoint.targets.includes(current) && !tried.includes(current)) return current;
     const untried = this.all.filter((target) => !tried.includes(target));

@@ -51,7 +51,6 @@ export class Reader implements types.Reader<JsonRow> {
 
   scan(prefix: Data, given: types.ScanOptions = {}): AsyncIterableIterator<JsonRow> {
     checkOptions(given, accepted.txScan);
-    this.undefinedOptions.check("scan", given);
     const context = this.contextOf(given);
     const rows = iterate(prefix, given, (scan) => this.attempt.merge(context, scan, this.checked));
     // A step that is not awaited must not become an unhandled rejection. A generator that has failed
@@ -82,10 +81,6 @@ export class Reader implements types.Reader<JsonRow> {
     return rows.map((row) => row && decodeRow(row));
   }
 
-  protected get undefinedOptions(): options.UndefinedOptions {
-    return this.attempt.keeper.transport.route.undefinedOptions;
-  }
-
   protected checkOpen(): void {
     this.attempt.checkOpen();
   }
@@ -93,6 +88,16 @@ export class Reader implements types.Reader<JsonRow> {
   protected contextOf({ signal }: CallOptions): Context {
     this.checkOpen();
     return { scope: within(this.scope, signal), lane: this.attempt.context.lane };
+  }
+}
+
+export class View extends Reader implements types.View {
+  constructor(attempt: Attempt) {
+    super(attempt, false);
+  }
+
+  get position(): string {
+    return this.attempt.position;
   }
 }
 
@@ -119,30 +124,28 @@ export class Transaction extends Reader implements types.Transaction<JsonRow> {
 
   put(key: Data, value: Data, given: types.Lifetime = {}): void {
     checkOptions(given, accepted.txPut);
-    this.undefinedOptions.check("put", given);
     this.#write(toKey(key), (k) => options.putOf(k, value, given));
   }
 
   delete(key: Data, given: types.DeleteOptions = {}): void {
     checkOptions(given, accepted.txDelete);
-    this.undefinedOptions.check("delete", given);
     this.#write(toKey(key), (k) => options.deleteOf(k, given));
   }
 
   add(key: Data, delta: bigint | number, given: types.AddOptions = {}): void {
     checkOptions(given, accepted.txAdd);
-    this.undefinedOptions.check("add", given);
     this.#write(toKey(key), (k) => options.addOf(k, delta, given));
   }
 
-  deleteRange(prefix: Data, given: types.DeleteRangeOptions = {}): Promise<number> {
+  deleteRange(prefix: Data, ...rest: [options?: types.DeleteRangeOptions]): Promise<number> {
     return this.attempt.track(async () => {
-      const span = options.spanToDelete(prefix, given, this.undefinedOptions);
+      const span = options.spanToDelete(prefix, rest);
+      const context = this.contextOf(rest[0] ?? {});
       if (!span) return 0;
       const keys: Key[] = [];
       const earlier = new Set(this.attempt.writesIn(span).flatMap(([, writes]) => writes));
       const scan = { span, limit: maxWrites + 1, keysOnly: true };
-      for await (const row of this.attempt.merge(this.contextOf(given), scan, true)) {
+      for await (const row of this.attempt.merge(context, scan, true)) {
         keys.push(decodeKey(row.key));
       }
       if (keys.length > maxWrites) {

@@ -48,10 +48,12 @@ export interface Context {
   lane?: keyof typeof laneSlots | undefined;
   /** Limits the time after which a call also tries another node. */
   overdueMs?: number | undefined;
+  /** Its commits write the keys of a lock or election, which nodes mark and refuse to all others. */
+  ofLock?: boolean | undefined;
 }
 
 type Options = Partial<
-  Omit<Request, "path" | "body" | "scope" | "lane" | "stuckLane" | "batching">
+  Omit<Request, "path" | "body" | "scope" | "lane" | "stuckLane" | "batching" | "ofLock">
 >;
 
 export class Transport {
@@ -78,11 +80,11 @@ export class Transport {
   close(): void {
     this.route.closed = true;
     this.#closer.abort(new InvalidArgument("the client is closed"));
-    this.route.targets.disconnect();
+    this.route.disconnect();
   }
 
   async call<P extends Path>(
-    { scope, lane = "call", overdueMs = Infinity }: Context,
+    { scope, lane = "call", overdueMs = Infinity, ofLock = false }: Context,
     path: P,
     message: object,
     options: Options = {},
@@ -105,6 +107,7 @@ export class Transport {
       overdueMs: options.overdueMs ?? Math.min(overdueMs, overdueAfter(timeoutMs)),
       cluster: options.cluster ?? "",
       writes: options.writes,
+      ofLock,
       serial: options.serial,
       maxBytes: options.maxBytes,
       lane: this.#lanes[lane],

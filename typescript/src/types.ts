@@ -1,4 +1,5 @@
-// The options and results of the public calls.
+// The options and results of the public calls. An option whose type lacks `undefined` must be
+// omitted or have a value.
 
 /** A key or value. A string is stored as UTF-8. */
 export type Data = string | Uint8Array;
@@ -19,12 +20,6 @@ export interface ClientOptions {
   key?: Pem | undefined;
   /** Receives a line for each failure that the client handles by itself. */
   log?: ((message: string) => void) | undefined;
-  /**
-   * Refuses a `start`, `end`, `snapshot`, `session` or write's `ttlMs` that is present but
-   * `undefined`, and a deletion's empty `start`. Otherwise those count as absent, so
-   * `{ end: row?.value }` can delete a whole prefix.
-   */
-  strictUndefined?: boolean | undefined;
 }
 
 export interface CallOptions {
@@ -34,15 +29,15 @@ export interface CallOptions {
 
 export interface SnapshotOptions extends CallOptions {
   /** Reads the data as of this version, instead of the present. */
-  snapshot?: bigint | undefined;
+  snapshot?: bigint;
 }
 
 /** Narrows a prefix. A bound is a full key, so it begins with the prefix. */
 export interface Bounds extends CallOptions {
   /** The lowest key. */
-  start?: Data | undefined;
+  start?: Data;
   /** The key at which the span ends, which is not part of it. */
-  end?: Data | undefined;
+  end?: Data;
 }
 
 export interface ScanOptions extends Bounds {
@@ -54,16 +49,27 @@ export interface ScanOptions extends Bounds {
   keysOnly?: boolean | undefined;
 }
 
+/** Give no side, or both: `start` or `fromStart`, and `end` or `toEnd`. */
 export interface DeleteRangeOptions extends Bounds {
+  /** Deletes from the start of the prefix. */
+  fromStart?: boolean | undefined;
+  /** Deletes to the end of the prefix. */
+  toEnd?: boolean | undefined;
   /** Must be true to delete every key, with an empty prefix and no bounds. */
   allKeys?: boolean | undefined;
 }
 
 export interface WatchOptions extends Bounds {
-  /** Starts with the first change after this version. The default is the start of the loop. */
-  after?: bigint | undefined;
-  /** The `cluster` of the batch that `after` is from. */
-  cluster?: string | undefined;
+  /**
+   * Continues from the `position` of a batch, a scan or a view of these keys. The default is the
+   * start of the loop.
+   */
+  after?: string;
+  /**
+   * Reads the history: the changes with a higher version. Versions of unrelated writes are not in
+   * the order of real time, so use `after` to follow on from a read.
+   */
+  afterVersion?: bigint;
   /** Also yields batches without events: one at the start, and one every few seconds. */
   progress?: boolean | undefined;
 }
@@ -78,21 +84,21 @@ export interface Conditions extends CallOptions {
 
 export interface AddOptions {
   /** The key expires after this long, unless it already has an expiry. */
-  ttlMs?: number | undefined;
+  ttlMs?: number;
 }
 
 export interface DeleteOptions {
   /** The session that the key was put with. Otherwise the key still counts toward its 2,047. */
-  session?: Session | undefined;
+  session?: Session;
 }
 
 /** Give at most one of these. Without any, the value never expires. */
 export interface Lifetime {
-  ttlMs?: number | undefined;
+  ttlMs?: number;
   /** The value expires when the one that it replaces would have. */
-  keepTtl?: boolean | undefined;
+  keepTtl?: boolean;
   /** The key is deleted when this session ends. */
-  session?: Session | undefined;
+  session?: Session;
 }
 
 export interface SessionOptions extends CallOptions {
@@ -145,10 +151,19 @@ export interface WatchEvent extends Row {
 /** All changes of one or more versions, in order. */
 export interface WatchBatch<R extends Row = Row> {
   readonly events: (WatchEvent & R)[];
-  /** A new watch can resume `after` this version. */
+  /** The watch has yielded every change up to this version. */
   readonly version: bigint;
-  /** The cluster that has issued the version. Store the two together. */
-  readonly cluster: string;
+  /** An opaque string. A new watch can resume `after` it, also in another process. */
+  readonly position: string;
+}
+
+/** The rows of a scan. */
+export interface Scan extends AsyncIterableIterator<JsonRow> {
+  /**
+   * A watch `after` it yields the changes to what the scan has read. It throws until the loop has
+   * reached the end of the span.
+   */
+  readonly position: string;
 }
 
 /** Reads from one snapshot. It is valid only until its function returns. */
@@ -159,6 +174,12 @@ export interface Reader<R extends Row = Row> {
   getMany(keys: Iterable<Data>, options?: CallOptions): Promise<(R | undefined)[]>;
   /** In a transaction, only the part that the loop consumes can cause a conflict. */
   scan(prefix: Data, options?: ScanOptions): AsyncIterableIterator<R>;
+}
+
+/** What the function of `view` gets. */
+export interface View extends Reader<JsonRow> {
+  /** A watch `after` it yields the changes to what the view has read. It throws before any read. */
+  readonly position: string;
 }
 
 /** One attempt of a transaction. Reads see its writes, which are buffered and need no `await`. */
@@ -215,7 +236,10 @@ export interface Leader {
 }
 
 export interface Election {
-  /** Waits to become the leader, publishes a value, and leads until the function returns. */
+  /**
+   * Waits to become the leader, publishes a value, and leads until the function returns. If the
+   * leadership was lost by then, the call fails with `SessionEnded`.
+   */
   campaign<T>(
     value: Data,
     run: (leadership: Leadership) => T | PromiseLike<T>,

@@ -3,6 +3,8 @@
 //
 //     NAME/line                                      the last ticket, and a floor for all waiters
 //     NAME/line/0000000000000000042/SESSION-ATTEMPT  a waiter, with its ticket
+//
+// Nodes show these keys only in a span that starts with NAME/line, and ends at a ticket.
 
 import { randomBytes } from "node:crypto";
 
@@ -25,6 +27,7 @@ import {
   Unavailable,
   VersionTooOld,
 } from "./errors.js";
+import type { Position } from "./position.js";
 import type { Retrier } from "./retry.js";
 import { differ } from "./route.js";
 import type { Session } from "./session.js";
@@ -33,7 +36,7 @@ import type { Transaction } from "./transaction.js";
 import type { Context } from "./transport.js";
 import type { Data, Row } from "./types.js";
 import { after, ignore, now, type Scope, sleep, throwIfAborted } from "./wait.js";
-import { type Position, watch } from "./watch.js";
+import { watch } from "./watch.js";
 import type * as wire from "./wire.js";
 
 // The bits of a version that follow its milliseconds.
@@ -45,6 +48,7 @@ export const retryMs = 200;
 const watchRoundTrips = 3;
 // Keys with higher tickets may belong to an election with a longer name.
 const endOfTerms = 10n ** 13n;
+const startOfTerms = 10n ** 11n;
 
 /** The value of the ticket key. */
 interface Tickets {
@@ -113,7 +117,7 @@ export class WaitQueue {
 
   lost(): SessionEnded {
     return new SessionEnded(
-      `${quote(this.name)} is not held: it was released, its session has ended, or its keys were deleted or overwritten. Acquire it again, and let nothing else write or delete the keys that begin with ${quote(this.key)}`,
+      `${quote(this.name)} is not held: it was released, its session has ended, or its keys were deleted or overwritten. Another may have held it meanwhile: check what was done under it, and acquire it again`,
     );
   }
 
@@ -144,21 +148,30 @@ export class WaitQueue {
     return entry.attached && tickets?.last === entry.ticket; // a waiter's write detaches it
   }
 
-  /** Reads a holder's keys until it is not queued. Anyone may delete or overwrite them. */
+  /** Reads a holder's keys until it is not queued. An older client may change them. */
   async monitor(session: Session, entry: Entry): Promise<void> {
-    const context = verifying([session.ended], session);
     for (;;) {
-      await sleep(context.scope, session.verifyMs);
-      const snapshot = new Snapshot(this.retrier.keeper);
-      // The session decides how long an outage may last.
-      const rows = await snapshot.rows(context, [entry.key, this.key]).catch(ignore);
-      if (!rows || this.isQueued(entry, snapshot, ...rows)) continue;
+      await sleep([session.ended], session.verifyMs);
+      const rows = await this.changedKeys([session.ended], session, entry);
+      if (!rows) continue;
       session.loseLock(this.lost());
       // The key may be detached, and the holder's function may never return.
       const { closed } = this.retrier.keeper.transport;
-      if (rows[0]) await this.retrier.transact(closed, (tx) => tx.delete(keyBytes(entry.key)));
+      if (rows[0]) await this.#transact(closed, (tx) => tx.delete(keyBytes(entry.key)));
       return;
     }
+  }
+
+  /** Returns a holder's key and the ticket key if they show that it is not queued. */
+  async changedKeys(
+    scope: Scope,
+    session: Session,
+    entry: Entry,
+  ): Promise<(wire.Row | undefined)[] | undefined> {
+    const [snapshot, context] = [new Snapshot(this.retrier.keeper), verifying(scope, session)];
+    // The session decides how long an outage may last.
+    const rows = await snapshot.rows(context, [entry.key, this.key]).catch(ignore);
+    return rows && !this.isQueued(entry, snapshot, ...rows) ? rows : undefined;
   }
 
   ticketOf(row: wire.Row): bigint {
@@ -189,7 +202,7 @@ export class WaitQueue {
     };
     for (;;) {
       try {
-        const { entry, attempt } = await this.retrier.transact(scope, takeTicket, deadline);
+        const { entry, attempt } = await this.#transact(scope, takeTicket, deadline);
         return { ...entry, version: attempt.committed, cluster: attempt.cluster };
       } catch (error) {
         throwIfAborted(scope);
@@ -202,7 +215,7 @@ export class WaitQueue {
   async confirmAttachment(scope: Scope, entry: Entry): Promise<void> {
     if (!entry.attached || this.timeOf(entry.version) > entry.ticket) return;
     await sleep(scope, 1);
-    const queued = await this.retrier.transact(scope, async (tx) => {
+    const queued = await this.#transact(scope, async (tx) => {
       const { attempt } = tx;
       const [own, row] = await attempt.get(attempt.context, [entry.key, this.key], true);
       if (row?.version === String(entry.version) && this.timeOf(attempt.version) <= entry.ticket) {
@@ -276,9 +289,22 @@ export class WaitQueue {
       return true;
     };
     for (const ms of [1, 2, 4, 8]) {
-      if (await this.retrier.transact(scope, remove)) return;
+      if (await this.#transact(scope, remove)) return;
       await sleep(scope, ms);
     }
+  }
+
+  /** Nodes mark what it writes, which hides the keys and protects them from other writes. */
+  #transact<T>(
+    scope: Scope,
+    run: (tx: Transaction) => T | PromiseLike<T>,
+    admitBy?: number,
+  ): Promise<T> {
+    const own = (tx: Transaction): T | PromiseLike<T> => {
+      tx.attempt.ofLock = true;
+      return run(tx);
+    };
+    return this.retrier.transact(scope, own, admitBy);
   }
 
   /** Returns the lowest key that a waiter with this ticket can have. */
@@ -290,6 +316,12 @@ export class WaitQueue {
     if (!row) return { last: 0n, floor: 1n, temporary: this.isLock };
     const tickets = decodeTickets(row);
     if (!tickets) throw foreign(this.key);
+    // The unit of the tickets tells the kind. Those of the first releases are lower, and fit both.
+    const ofLock = tickets.last >= endOfTerms;
+    if (tickets.last >= startOfTerms && ofLock !== this.isLock) {
+      const kinds = ofLock ? "a lock, not an election" : "an election, not a lock";
+      throw new InvalidArgument(`${quote(this.name)} is ${kinds}: use another name`);
+    }
     return tickets;
   }
 
@@ -308,7 +340,7 @@ export class WaitQueue {
     const row = rows[0]?.key === encodeKey(this.key) ? rows.shift() : undefined;
     attempt.keys.set(this.key, row);
     const tickets = this.#parse(row && decodeRow(row));
-    return { tickets, empty: rows.length === 0 && tickets.last < endOfTerms };
+    return { tickets, empty: rows.length === 0 };
   }
 
   /** Returns a ticket above all that were issued, even if the ticket key has lost them. */

@@ -4,6 +4,7 @@ import { decodeEvent, encodeSpan, type Span } from "./data.js";
 import { FlotillaError, Unavailable } from "./errors.js";
 import type { Exchange, Listener } from "./exchange.js";
 import { Failure } from "./failure.js";
+import { encodePosition, type Position } from "./position.js";
 import { differ } from "./route.js";
 import { Queue } from "./semaphore.js";
 import type { Transport } from "./transport.js";
@@ -58,10 +59,8 @@ class Stream implements Listener {
   }
 }
 
-export interface Position {
-  /** 0 is the present. */
-  version: bigint;
-  cluster: string;
+function batchOf(events: WatchBatch<JsonRow>["events"], at: Position): WatchBatch<JsonRow> {
+  return { events, version: at.version, position: encodePosition(at) };
 }
 
 /**
@@ -95,7 +94,7 @@ export async function* watch(
         position.cluster ||= exchange.cluster;
         position.version ||= BigInt(message.version);
         route.noteVersion(position.cluster, BigInt(message.version));
-        if (!started) yield { events: [], ...position };
+        if (!started) yield batchOf([], position);
         started = true;
         if (yield* follow(transport, scope, stream, exchange, position)) failures = 0;
       } finally {
@@ -130,7 +129,7 @@ async function* follow(
     if (item.version === "0") continue; // the batch has more events
     position.version = BigInt(item.version);
     route.noteVersion(position.cluster, position.version);
-    yield { events, ...position };
+    yield batchOf(events, position);
     [events, advanced] = [[], true];
   }
 }

@@ -53,6 +53,13 @@ export interface CommitRequest {
   retry_token?: string;
 }
 
+export interface DeleteRangeRequest {
+  span?: Partial<Span> & { prefix?: string };
+  all?: true;
+  to_end?: true;
+  snapshot?: string;
+}
+
 export interface ErrorMessage {
   code: string;
   message?: string;

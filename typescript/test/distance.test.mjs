@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 
-import { gate, keysOf, runProgram, sleep, test, times } from "./helpers.mjs";
+import { gate, lockKeys, runProgram, sleep, test, times } from "./helpers.mjs";
 
 /** Returns an endpoint, and a function that returns the paths of the requests to it. */
 async function recorded(rig) {
@@ -14,13 +14,13 @@ async function recorded(rig) {
 }
 
 const options = { ttlMs: 3_600_000 };
-for (const [kind, left] of Object.entries({ lock: [], election: ["name/line"] })) {
+for (const [kind, left] of Object.entries({ lock: [], election: ["election/line"] })) {
   test(`a free ${kind} takes four requests`, async (rig) => {
     const [endpoint, paths] = await recorded(rig);
     await runProgram("free-lock.mjs", `${kind} ${endpoint}`);
     const each = ["create-session", "read", "commit", "end-session"];
     assert.deepEqual(paths(), [...each, ...each]);
-    assert.deepEqual(await keysOf(rig.db.scan("")), left);
+    assert.deepEqual(await lockKeys(rig.db, kind), left);
   });
 }
 

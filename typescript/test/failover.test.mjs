@@ -8,6 +8,7 @@ import { collect, eventually, gate, runProgram, sleep, test, textOf, times } fro
 
 /** Freezes the relay that a client uses. */
 async function freezeCurrent(db, relays) {
+  await db.get("k"); // a new client asks all of them
   const before = relays.map((relay) => relay.sent.length);
   await db.get("k");
   relays.find((relay, i) => relay.sent.length > before[i]).freeze();
@@ -200,8 +201,8 @@ test("a burst of failed conditions may outlast the timeout", async (rig) => {
   const db = rig.connect(relay.address, { timeoutMs: 3000 });
   await db.put("k", "");
   relay.onResponse = () => sleep(250);
-  const put = () => db.put("k", new Uint8Array(13_000), { ifExists: false });
-  await times(1000, () => assert.rejects(put(), { name: "ConditionFailed" }));
+  const put = (i) => db.put(`k${i}`, new Uint8Array(13_000), { ifExists: true });
+  await times(1000, (i) => assert.rejects(put(i), { name: "ConditionFailed" }));
 });
 
 test("a burst may outlast the timeout at a node whose every answer is overdue", async (rig) => {
@@ -305,7 +306,7 @@ test("cancelled calls do not take a client from a node that answers others", asy
   await db.get("k");
   controller.abort();
   await Promise.all([cancelled, db.get("k")]);
-  assert.equal(relays.filter((relay) => relay.connections > 0).length, 1);
+  assert.equal(relays.filter((relay) => relay.sent.includes("POST")).length, 1);
 });
 
 test("a write that is aborted after a long wait in a burst is sent again", async (rig) => {

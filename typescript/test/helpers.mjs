@@ -44,6 +44,10 @@ export const keysOf = async (rows) => (await collect(rows)).map((row) => row.key
 export const times = (count, f) => Promise.all(Array.from({ length: count }, (_, i) => f(i)));
 export const textOf = async (db, key) => (await db.get(key))?.text();
 
+/** Returns the keys of a lock or election, or with "/" of its waiters. Other scans omit them. */
+export const lockKeys = (db, name, suffix = "") =>
+  keysOf(db.scan(`${name}/line${suffix}`, { end: `${name}/line/${"9".repeat(19)}` }));
+
 /** Returns a promise that has its `resolve` as a property. */
 export function gate() {
   let resolve;
@@ -94,6 +98,27 @@ class Rig {
     return relay;
   }
 
+  /** Returns a relay that hides a header of requests, as if either side were of an older release. */
+  async relayWithout(header, target = this.endpoint) {
+    const relay = await this.relay(target);
+    relay.editRequest = (text) => text.replaceAll(`\r\n${header}:`, "\r\nHidden:");
+    return relay;
+  }
+
+  /** Returns a client that can write the keys of locks, as those of older releases do. */
+  async olderClient() {
+    return this.connect((await this.relayWithout("Flotilla-Lock-Calls")).address);
+  }
+
+  /** Returns an endpoint at which a node's cluster appears to have taken over from another's. */
+  async successor(endpoint, predecessor = this.endpoint) {
+    const cluster = (await fetch(`http://${predecessor}/healthz`)).headers.get("Flotilla-Cluster");
+    const relay = await this.relayWithout("Flotilla-Follows", endpoint);
+    const header = `\r\nFlotilla-Predecessors: 00000000000000ff,${cluster}`;
+    relay.editResponse = (text) => text.replace("\r\nFlotilla-Cluster:", `${header}$&`);
+    return relay.address;
+  }
+
   /** Starts an HTTP server. `handle` gets each request's path, its message and the response. */
   server(handle) {
     return this.listen(
@@ -131,6 +156,9 @@ class Relay {
   /** These may return a promise, which delays the data. */
   onRequest = () => {};
   onResponse = () => {};
+  /** If set, these change the text of each chunk. */
+  editRequest;
+  editResponse;
 
   constructor(target) {
     this.target = target;
@@ -156,10 +184,11 @@ class Relay {
     const node = net.connect({ host, port: Number(port), noDelay: true });
     const number = ++this.connections;
     this.open.add(client);
-    const copy = async (from, to, observe) => {
+    const copy = async (from, to, edit, observe) => {
       try {
-        for await (const data of from) {
+        for await (let data of from) {
           await observe(data);
+          if (edit) data = Buffer.from(edit(data.toString("latin1")), "latin1");
           if (number > this.forgotten) await new Promise((resolve) => to.write(data, resolve));
         }
       } catch {
@@ -169,11 +198,11 @@ class Relay {
       this.open.delete(client);
     };
     node.on("error", () => {});
-    copy(client, node, (data) => {
+    copy(client, node, this.editRequest, (data) => {
       this.sent += data.toString("latin1");
       return this.onRequest(data);
     });
-    copy(node, client, (data) => {
+    copy(node, client, this.editResponse, (data) => {
       this.receivedBytes += data.length;
       return this.onResponse(data);
     });

@@ -37,8 +37,13 @@ test("a wrong argument is an error before anything is sent", async (rig) => {
     [() => db.deleteRange(""), /allKeys/],
     [() => db.deleteRange("a", { end: "" }), /end is empty/],
     [() => db.deleteRange("a", { allKeys: true }), /allKeys/],
-    [() => db.watch("a", { after: "17" }), /bigint/],
-    [() => db.watch("a", { after: 1n, cluster: "a\r\nb" }), /cluster/],
+    [() => db.watch("a", { after: "17" }), /position/],
+    [() => db.watch("a", { after: 17n }), /use afterVersion/],
+    [() => db.watch("a", { after: `${"1".repeat(16)}-${"0".repeat(16)}` }), /position/],
+    [
+      () => db.watch("a", { after: `${"1".repeat(16)}-${"1".repeat(16)}`, afterVersion: 1n }),
+      /one/,
+    ],
     [() => db.transact(), /function/],
     [() => db.withLock("name"), /function/],
     [() => db.withLock("name", () => {}, { ttlMs: 10 }), /1000/],
@@ -61,19 +66,14 @@ test("a wrong argument is an error before anything is sent", async (rig) => {
 
 test("of several writers that have found no key, one wins", async ({ db }) => {
   const row = await db.get("k");
-  await assert.rejects(db.put("k", "", { ifVersion: row?.version }), /would check nothing/);
-  await assert.rejects(db.delete("k", { ifValue: row?.value }), /would check nothing/);
+  await assert.rejects(db.put("k", "", { ifVersion: row?.version }), /0n for a key that must not/);
+  await assert.rejects(db.delete("k", { ifValue: row?.value }), /ifValue is undefined/);
   const put = () =>
     db.put("k", "", { ifVersion: row?.version ?? 0n }).then(
       () => "won",
       (e) => e.name,
     );
   assert.deepEqual((await times(3, put)).sort(), ["ConditionFailed", "ConditionFailed", "won"]);
-});
-
-test("other options that are undefined count as absent", async ({ db }) => {
-  await db.put("k", "v", { ttlMs: undefined, signal: undefined });
-  assert.deepEqual(await keysOf(db.scan("", { after: undefined, limit: undefined })), ["k"]);
 });
 
 test("bytes are copied at the call, from a view's own part of its buffer", async ({ db }) => {
@@ -182,71 +182,13 @@ test("startNode says why it has failed", async () => {
   await assert.rejects(startNode({ flags: ["--no-such-flag"] }), /no-such-flag/);
 });
 
-test("an undefined option that widens a call is refused under strictUndefined", async (rig) => {
-  const db = rig.connect(rig.endpoint, { strictUndefined: true });
-  await db.put("log/1", "1");
-  for (const [name, call] of [
-    ["start", (db, options) => db.deleteRange("log/", options)],
-    ["end", (db, options) => db.deleteRange("log/", options)],
-    ["end", (db, options) => db.scan("log/", options)],
-    ["session", (db, options) => db.put("log/1", "2", options)],
-    ["session", (db, options) => db.delete("log/1", options)],
-    ["ttlMs", (db, options) => db.put("log/1", "2", options)],
-    ["ttlMs", (db, options) => db.add("log/1", 1, options)],
-    ["ttlMs", (_, options) => db.increment("log/1", 1, options)],
-    ["start", (_, options) => db.watch("log/", options)],
-    ["snapshot", (_, options) => db.get("log/1", options)],
-    ["snapshot", (_, options) => db.view(() => {}, options)],
-  ]) {
-    const options = { [name]: undefined };
-    const refusal = { name: "InvalidArgument", message: new RegExp(`^${name} is undefined`) };
-    await assert.rejects(async () => call(db, options), refusal, `${call}`);
-    await assert.rejects(
-      db.transact((tx) => call(tx, options)),
-      refusal,
-      `${call}`,
-    );
-  }
-  const [row] = await collect(db.scan("log/", { after: undefined, signal: undefined }));
-  assert.equal(row.text(), "1");
-});
-
-test("a deletion's empty start is refused under strictUndefined", async (rig) => {
-  const db = rig.connect(rig.endpoint, { strictUndefined: true });
-  await db.put("log/1", "1");
-  for (const start of ["", new Uint8Array()]) {
-    const call = (db) => db.deleteRange("log/", { start });
-    const refusal = { name: "InvalidArgument", message: /^start is empty/ };
-    await assert.rejects(call(db), refusal);
-    await assert.rejects(db.transact(call), refusal);
-    assert.deepEqual(await keysOf(db.scan("log/", { start })), ["log/1"]);
-  }
-});
-
-test("by default, an undefined bound of a deletion causes one warning", async (rig) => {
-  const [{ db }, warnings] = [rig, []];
-  const listener = ({ code, message }) => warnings.push(`${code} ${message.split(",")[0]}`);
-  process.on("warning", listener);
-  rig.cleanups.push(() => process.off("warning", listener));
-  await db.put("log/1", "", { ttlMs: undefined });
-  assert.equal(await db.deleteRange("log/", { end: undefined }), 1);
-  await db.deleteRange("log/", { end: undefined });
-  await db.transact((tx) => tx.deleteRange("log/", { start: undefined }));
-  await db.deleteRange("log/", { start: "" });
-  assert.deepEqual(warnings, [
-    "FLOTILLA_UNDEFINED_OPTION end is undefined",
-    "FLOTILLA_UNDEFINED_OPTION start is undefined",
-    "FLOTILLA_UNDEFINED_OPTION start is empty",
-  ]);
-});
-
 test("every key and value has a buffer of its own", async ({ db }) => {
-  const after = await db.put("first", "");
+  const afterVersion = await db.put("first", "");
   await times(5, (i) => db.put(`k${i}`, "v".repeat(i)));
   const rows = [
     await db.get("k3"),
     ...(await collect(db.scan("k"))),
-    ...(await db.watch("k", { after }).next()).value.events,
+    ...(await db.watch("k", { afterVersion }).next()).value.events,
     await db.transact((tx) => (tx.put("own", "write"), tx.get("own"))),
   ];
   const election = db.election("election");

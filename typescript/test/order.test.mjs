@@ -4,52 +4,59 @@ import { eventually, gate, seeded, sleep, test, textOf, times } from "./helpers.
 
 const hourMs = 3_600_000;
 
-/** Draws a write, and applies it to the model of a key. Returns the call and whether it succeeds. */
+const lifetime = (hours) => (hours ? { ttlMs: hours * hourMs } : {});
+
+/** Draws a write, and applies it to the model of a key. Returns the call and its outcome. */
 function drawWrite(draw, model, kind) {
   const [n, hours] = [draw(1000), draw(3)];
-  const lifetime = (hours) => (hours ? { ttlMs: hours * hourMs } : {});
-  if (kind.startsWith("add")) {
-    const hours = Number(kind.at(-1));
+  if (kind === "add" || kind === "increment") {
+    const call = (db, key) =>
+      db[kind](key, n, lifetime(hours)).then(kind === "add" ? Boolean : Number);
+    if (model.text === "text") return [call, "InvalidArgument"];
     model.text = `${Number(model.text ?? 0) + n}`;
     model.hours ||= hours;
-    return [(db, key) => db.add(key, n, lifetime(hours)), true];
+    return [call, kind === "add" || Number(model.text)];
   }
   const exists = draw(2) === 0;
   const [options, holds] = {
     overwrite: [{}, true],
+    text: [{}, true],
     keepTtl: [{ keepTtl: true }, true],
     ifExists: [{ ifExists: exists }, exists === (model.text !== undefined)],
     ifValue: [{ ifValue: model.text ?? "none" }, model.text !== undefined],
   }[kind];
   if (kind !== "keepTtl" && draw(4) === 0) {
     if (holds) Object.assign(model, { text: undefined, hours: 0 });
-    return [(db, key) => db.delete(key, options), holds];
+    return [(db, key) => db.delete(key, options).then(Boolean), holds || "ConditionFailed"];
   }
   // A large value is sent by itself, and arrives later.
-  const text = `${n}`.padStart(draw(4) ? 0 : 20_000, "0");
+  const text = kind === "text" ? kind : `${n}`.padStart(draw(16) ? 0 : 20_000, "0");
   if (kind !== "keepTtl") Object.assign(options, lifetime(hours));
   if (holds) Object.assign(model, { text, hours: kind === "keepTtl" ? model.hours : hours });
-  return [(db, key) => db.put(key, text, options), holds];
+  return [(db, key) => db.put(key, text, options).then(Boolean), holds || "ConditionFailed"];
 }
 
-test("up to five steps of overlapping writes match a sequential model", async ({ db }) => {
-  const conditions = ["ifExists", "ifValue"];
-  const additions = ["add 0", "add 1", "add 2"];
-  const mixes = [["overwrite", "keepTtl", ...conditions, ...additions], conditions, additions];
-  await times(60, async (k) => {
+test("any number of overlapping writes match a sequential model", async ({ db }) => {
+  const mixes = [
+    ["overwrite", "text", "keepTtl", "ifExists", "ifValue", "add"],
+    ["overwrite", "add"],
+    ["overwrite", "keepTtl", "add"],
+    ["overwrite", "text", "add"],
+    ["keepTtl", "add"],
+    ["overwrite", "keepTtl", "increment"],
+    ["add"],
+  ];
+  await times(70, async (k) => {
     const [draw, key, model] = [seeded(k * 7919), `k${k}`, { text: undefined, hours: 0 }];
     for (let round = 0; round < 3; round++) {
       const [calls, kinds] = [[], mixes[(k + round) % mixes.length]];
-      for (let steps = 5; steps > 0; steps--) {
-        const kind = kinds[draw(kinds.length)];
-        const isRun = draw(2) && (kind.startsWith("add") || (kind === "overwrite" && steps > 1));
-        if (isRun && kind === "overwrite") steps--;
-        for (let left = isRun ? 2 + draw(8) : 1; left > 0; left--) {
-          const [call, holds] = drawWrite(draw, model, kind);
-          const outcome = call(db, key).then(Boolean, ({ name }) => name);
-          calls.push(outcome.then((got) => assert.equal(got, holds || "ConditionFailed", key)));
-        }
-        if (draw(10) === 0) await sleep(1);
+      for (let left = 2 + draw(40), kind; left > 0; left--) {
+        // Increments that follow each other get their sums in any order.
+        kind = kind === "increment" ? "overwrite" : kinds[draw(kinds.length)];
+        const [call, wanted] = drawWrite(draw, model, kind);
+        const outcome = call(db, key).catch(({ name }) => name);
+        calls.push(outcome.then((got) => assert.equal(got, wanted, key)));
+        if (draw(20) === 0) await sleep(1);
       }
       await Promise.all(calls);
       const row = await db.get(key);
@@ -59,49 +66,77 @@ test("up to five steps of overlapping writes match a sequential model", async ({
   });
 });
 
-/** Connects through a relay that holds the responses to writes until `held` is resolved. */
-async function holdWrites(rig) {
-  const relay = await rig.relay();
-  const [db, held] = [rig.connect(relay.address), gate()];
-  await db.put("k", "0");
-  relay.sent = "";
-  relay.onResponse = (data) => /{"version"|CONDITION_FAILED/.test(data) && held;
-  return { db, held, sent: () => new Set(relay.sent.match(/"request_id":"[^"]+"/g)).size };
+/** Returns a client whose commits each wait until the test calls their function in `pending`. */
+async function withManualCommits(rig) {
+  const pending = [];
+  const server = await rig.server((path, message, response) => {
+    if (path === "/v1/read") return response.end('{"rows":[],"snapshot":"1"}');
+    if (path === "/v1/batch") return response.writeHead(404).end();
+    const error = { code: "READ_ONLY", maybe_applied: false };
+    pending.push((fails) => response.end(JSON.stringify(fails ? { error } : { version: "2" })));
+  });
+  const db = rig.connect(server, { timeoutMs: 3_600_000 });
+  /** Waits for a step with this many writes, and ends it. */
+  const step = async (writes, fails = false, meanwhile = () => {}) => {
+    await eventually(() => pending.length >= writes);
+    assert.equal(pending.length, writes);
+    meanwhile();
+    for (const answer of pending.splice(0)) answer(fails);
+  };
+  return { db, step };
 }
 
-test("the writers of a hot key do not take turns, whatever they write", async (rig) => {
-  const writes = [
-    (db) => db.put("k", "1"),
-    (db) => db.add("k", 1),
-    (db) => db.add("k", 1, { ttlMs: hourMs }),
-    (db) => db.put("k", "1", { keepTtl: true }),
-    (db) => db.put("k", "1", { ifExists: true }),
-  ];
-  for (const [i, first] of writes.entries()) {
-    for (const second of writes.slice(i)) {
-      const { db, held, sent } = await holdWrites(rig);
-      const versions = times(16, (n) => (n % 2 ? second : first)(db));
-      await eventually(() => sent() >= (second === writes[0] ? 15 : 16)); // the last put waits
-      held.resolve();
-      assert.equal(new Set(await versions).size, 16);
-    }
+test("a backlog of unconditional writes takes a few steps", async (rig) => {
+  const { db, step } = await withManualCommits(rig);
+  const [put, add] = [() => db.put("k", "1"), () => db.add("k", 1)];
+  const keepTtl = () => db.put("k", "1", { keepTtl: true });
+  const addWithTtl = (i) => db.add("k", 1, { ttlMs: hourMs + i });
+  for (const [writes, steps] of [
+    [[add], [20]],
+    [[addWithTtl], [1, 19]],
+    [[put], [1, 18, 1]],
+    [[keepTtl], [1, 18, 1]],
+    [
+      [put, add],
+      [1, 1, 16, 1, 1],
+    ],
+    [
+      [add, keepTtl],
+      [1, 18, 1],
+    ],
+  ]) {
+    const calls = times(20, (i) => writes[i % writes.length](i));
+    for (const count of steps) await step(count);
+    await calls;
   }
 });
 
-test("a sixth step makes a key hot, until it is idle", async (rig) => {
-  const { db, held, sent } = await holdWrites(rig);
-  const write = () => db.put("k", "0", { ifValue: "0" });
-  const calls = [times(5, write)];
-  await eventually(() => sent() > 0);
-  await db.get("other");
-  assert.equal(sent(), 1);
-  for (const wanted of [6, 7]) {
-    calls.push(write());
-    await eventually(() => sent() === wanted);
-  }
-  held.resolve();
-  await Promise.all(calls);
-  await times(5, (i) => db.put("k", `${i + 1}`, { ifValue: `${i}` }));
+test("writes that were applied in any order succeed only if they are replaced", async (rig) => {
+  const { db, step } = await withManualCommits(rig);
+  const puts = (count) => times(count, (i) => db.put("k", `${i}`).then(Boolean, (e) => e.name));
+  const unreplaced = puts(4);
+  for (const count of [1, 2]) await step(count);
+  await step(1, true);
+  assert.deepEqual(await unreplaced, [true, "OutcomeUnknown", "OutcomeUnknown", "ReadOnly"]);
+
+  const replaced = puts(4);
+  for (const count of [1, 2]) await step(count);
+  let later;
+  await step(1, true, () => (later = puts(1)));
+  await step(1);
+  assert.deepEqual([...(await replaced), ...(await later)], [true, true, true, "ReadOnly", true]);
+});
+
+test("no write relies on a later one that is aborted in time, or too large", async ({ db }) => {
+  const controller = new AbortController();
+  const puts = times(20, (i) => db.put("k", `${i}`));
+  const failures = Promise.all([
+    assert.rejects(db.put("k", "aborted", { signal: controller.signal }), { name: "AbortError" }),
+    assert.rejects(db.put("k", new Uint8Array(9 << 20)), { name: "TooLarge" }),
+  ]);
+  controller.abort();
+  await Promise.all([puts, failures]);
+  assert.equal(await textOf(db, "k"), "19");
 });
 
 test("a write that waits for an earlier one can be aborted, and is then not sent", async (rig) => {

@@ -15,7 +15,7 @@ async function createCertificates(rig) {
   const dir = mkdtempSync(join(tmpdir(), "certs-"));
   rig.cleanups.push(() => rmSync(dir, { recursive: true }));
   const cli = async (...args) => (await run("flotilla", [...args, "--certs", dir])).stdout;
-  for (const what of ["create-ca", "node 127.0.0.1 localhost", "client admin", "client ada"]) {
+  for (const what of ["create-ca", "node 127.0.0.1 localhost", "client root", "client ada"]) {
     await cli("cert", ...what.split(" "));
   }
   const read = (name) => readFileSync(join(dir, name));
@@ -27,8 +27,8 @@ async function startSecure(rig) {
   const certs = await createCertificates(rig);
   const node = await rig.node(`--certs=${certs.dir}`);
   const admin = (...args) =>
-    certs.cli(...args, "--user=admin", `--endpoints=${node.nativeEndpoint}`);
-  await admin("access", "grant", "admin", "admin", "--all");
+    certs.cli(...args, "--user=root", `--endpoints=${node.nativeEndpoint}`);
+  await admin("access", "grant", "root", "admin", "--all");
   await admin("access", "grant", "ada", "read,write", "ada/");
   return { ...certs, admin, endpoint: node.endpoint };
 }
@@ -64,7 +64,7 @@ test("a definite refusal is reported at once", async (rig) => {
   const cutShort = `${user("ada").cert}${ca.subarray(0, 100)}`;
   assert.throws(() => rig.connect(endpoint, { ...user("ada"), cert: cutShort }), /whole PEM/);
   assert.throws(
-    () => rig.connect(endpoint, { ...user("ada"), key: user("admin").key }),
+    () => rig.connect(endpoint, { ...user("ada"), key: user("root").key }),
     /cannot use/,
   );
 });

@@ -1,4 +1,4 @@
-// The endpoint moves to another cluster, whose clock has passed the first one's versions.
+// The endpoint moves to a successor, whose clock has passed the first cluster's versions.
 
 import assert from "node:assert/strict";
 
@@ -8,7 +8,7 @@ import { collect, gate, test, textOf } from "./helpers.mjs";
 
 function testSwitch(name, body) {
   test(name, async (rig) => {
-    const [relay, other] = [await rig.relay(), (await rig.node()).endpoint];
+    const [relay, other] = [await rig.relay(), await rig.successor((await rig.node()).endpoint)];
     await rig.connect(other).put("site", "b");
     await rig.db.put("site", "a");
     await body({ rig, relay, other, db: rig.connect(relay.address) });
@@ -17,12 +17,12 @@ function testSwitch(name, body) {
 
 testSwitch("a watch stays in its cluster", async ({ rig, relay, other, db }) => {
   const watch = db.watch("k", { progress: true });
-  const { version: after, cluster } = (await watch.next()).value;
+  const { version: afterVersion, position: after } = (await watch.next()).value;
   relay.cut(other);
   await assert.rejects(collect(watch), VersionTooOld);
-  await assert.rejects(collect(db.watch("k", { after })), VersionTooOld);
-  await assert.rejects(collect(rig.connect(other).watch("k", { after, cluster })), VersionTooOld);
-  await db.watch("k", { after: await db.put("k", "newer"), progress: true }).next();
+  await assert.rejects(collect(db.watch("k", { afterVersion })), VersionTooOld);
+  await assert.rejects(collect(rig.connect(other).watch("k", { after })), VersionTooOld);
+  await db.watch("k", { afterVersion: await db.put("k", "newer"), progress: true }).next();
 });
 
 testSwitch("a watch leaves a cluster that still serves", async ({ rig, relay, other, db }) => {
@@ -65,17 +65,14 @@ testSwitch("a write is not repeated in another cluster", async ({ relay, other, 
   assert.equal(await db.get("counter"), undefined);
 });
 
-testSwitch("a lost lock ends with the new cluster's first answer", ({ relay, other, db }) =>
-  db.withLock(
-    "lock",
-    async (lock) => {
-      relay.cut(other);
-      assert.equal(await textOf(db, "site"), "b");
-      assert.ok(lock.signal.reason instanceof SessionEnded);
-    },
-    { ttlMs: 3_600_000 },
-  ),
-);
+testSwitch("a lost lock ends with the new cluster's first answer", ({ relay, other, db }) => {
+  const run = async (lock) => {
+    relay.cut(other);
+    assert.equal(await textOf(db, "site"), "b");
+    assert.ok(lock.signal.reason instanceof SessionEnded);
+  };
+  return assert.rejects(db.withLock("lock", run, { ttlMs: 3_600_000 }), SessionEnded);
+});
 
 testSwitch("a late answer of the old cluster does not lead back", async ({ relay, other, db }) => {
   const lost = await db.put("site", "a");
@@ -90,6 +87,6 @@ testSwitch("a late answer of the old cluster does not lead back", async ({ relay
   assert.equal(await textOf(db, "site"), "b");
   released.resolve();
   await late;
-  await assert.rejects(collect(db.watch("k", { after: lost })), VersionTooOld);
+  await assert.rejects(collect(db.watch("k", { afterVersion: lost })), VersionTooOld);
   assert.equal(await textOf(db, "site"), "b");
 });

@@ -16,7 +16,7 @@ async function first(db: Client | Transaction, signal?: AbortSignal): Promise<Ro
 }
 
 export async function main(): Promise<bigint> {
-  const db = new Client((await startNode()).endpoint, { strictUndefined: true, log: console.warn });
+  const db = new Client((await startNode()).endpoint, { log: console.warn });
   await db.put("k", "v", { ifExists: false }).catch((error) => error instanceof ConditionFailed);
   // @ts-expect-error A key is not a number.
   await db.get(7);
@@ -33,7 +33,13 @@ export async function main(): Promise<bigint> {
     tx.transact(async (tx) => (await tx.noConflict.get("k"))?.json()),
   );
   await db.view(async (view) => (await view.getMany(["k"]))[0]?.json());
-  for await (const { events } of db.watch("k")) events[0]?.json();
+  // @ts-expect-error A missing bound is not an open one.
+  await db.deleteRange("log/", { fromStart: true, end: (await db.get("checkpoint"))?.value });
+  // @ts-expect-error A write's version is not a position.
+  db.watch("k", { after: committed });
+  const after = await db.view(async (view) => (await view.get("k"), view.position));
+  for await (const { events } of db.watch("k", { after })) events[0]?.json();
+  for await (const { position } of db.watch("k", { after: db.scan("k").position })) position.at(0);
   for await (const { events, version } of db.watch("k")) if (events[0]?.deleted) return version;
   return db.withLock("lock", (lock) =>
     db.transact(async (tx) => {

@@ -1,10 +1,10 @@
 import assert from "node:assert/strict";
 
-import { collect, eventually, sleep, test, times } from "./helpers.mjs";
+import { collect, eventually, keysOf, sleep, test, times } from "./helpers.mjs";
 
 test("a watch resumes without a gap or a repeat, and yields whole versions", async (rig) => {
   const relay = await rig.relay();
-  const after = await rig.db.put("begin", "");
+  const after = await rig.db.view((view) => view.get("k0").then(() => view.position));
   const write = (i) =>
     rig.db.transact((tx) => {
       for (let key = 0; key < 20; key++) tx.put(`k${key}`, `${i}`.padEnd(30_000));
@@ -27,6 +27,34 @@ test("a watch resumes without a gap or a repeat, and yields whole versions", asy
   );
   assert.ok(relay.connections > 1);
   await eventually(() => relay.open.size === 0);
+});
+
+test("a watch continues from a scan, a view or a batch, also in another client", async (rig) => {
+  const { db } = rig;
+  const version = await db.put("k1", "");
+  const [scan, watch] = [db.scan("k"), db.watch("k", { progress: true })];
+  await collect(scan);
+  const viewed = await db.view((view) => collect(view.scan("k")).then(() => view.position));
+  const { position } = (await watch.next()).value;
+  await db.put("k2", "");
+  const starts = [scan.position, viewed, position].map((after) => ({ after }));
+  for (const start of [...JSON.parse(JSON.stringify(starts)), { afterVersion: version }]) {
+    const batch = (await rig.connect().watch("k", start).next()).value;
+    assert.deepEqual(await keysOf(batch.events), ["k2"]);
+    assert.equal(batch.position.slice(16), `-${batch.version.toString(16).padStart(16, "0")}`);
+  }
+});
+
+test("what has not read its keys has no position", async ({ db }) => {
+  const [, , snapshot] = await times(3, (i) => db.put(`k${i}`, ""));
+  const [unread, unfinished, limited] = [{ snapshot }, {}, { limit: 1 }].map((o) =>
+    db.scan("k", o),
+  );
+  await Promise.all([unfinished.next(), collect(limited)]);
+  for (const scan of [unread, unfinished, limited])
+    assert.throws(() => scan.position, /no position/);
+  await db.view((view) => assert.throws(() => view.position, /no position/), { snapshot });
+  await db.transact((tx) => tx.get("k0").then(() => assert.ok(!("position" in tx))));
 });
 
 test("a watch outlasts an outage that is longer than the timeout", async (rig) => {

@@ -5,7 +5,7 @@ import { subscribe } from "node:diagnostics_channel";
 
 import { Client } from "flotilla-kv";
 
-import { collect, eventually, keysOf, seeded, sleep, textOf, times } from "../helpers.mjs";
+import { collect, eventually, lockKeys, seeded, sleep, textOf, times } from "../helpers.mjs";
 
 const sockets = [];
 subscribe("net.client.socket", ({ socket }) => sockets.push(socket));
@@ -71,16 +71,16 @@ async function contend(client) {
 }
 
 /** Follows the counter through watches that keep being aborted. */
-async function follow(after) {
+async function follow(start) {
   for (let [value, done] = [0, false]; ;) {
     await abortable(
       async (options) => {
-        for await (const batch of db.watch("counter", { after, ...options })) {
+        for await (const batch of db.watch("counter", { ...start, ...options })) {
           for (const event of batch.events) {
             if (event.keyText() === "counter") assert.equal(Number(event.text()), ++value);
             else done = true;
           }
-          after = batch.version;
+          start = { after: batch.position };
           if (done) return;
         }
       },
@@ -92,7 +92,7 @@ async function follow(after) {
 }
 
 await times(300, (i) => db.put(`name/${i}`, `name/${i}`));
-const followed = follow(await db.put("begin", ""));
+const followed = follow({ afterVersion: await db.put("begin", "") });
 const clients = [db, new Client(process.argv[2])];
 await times(20, async (i) => {
   while (counts.aborted < 4000)
@@ -107,7 +107,10 @@ assert.equal(
   accounts.reduce((sum, row) => sum + Number(row.text()), 0),
   0,
 );
-await eventually(async () => !(await keysOf(db.scan(""))).some((key) => /line\/|worker/.test(key)));
+await eventually(async () => !(await db.get("worker")));
+for (const name of ["lock", "lock/1", "lock/shared"]) {
+  await eventually(async () => (await lockKeys(db, name, "/")).length === 0);
+}
 await db.withLock("lock", () => {}, { waitMs: 0 });
 // Only idle connections remain, and closing the clients closes those.
 for (const client of clients) client.close();

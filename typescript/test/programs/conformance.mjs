@@ -1,7 +1,6 @@
 // Runs the conformance cases of test/apiclients. Each step is the method of its name.
 
 import { Buffer } from "node:buffer";
-import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -53,9 +52,9 @@ class Runner {
 
   async put(s) {
     this.last = await db.put(this.key(s.key), bytes(s.value), {
-      ttlMs: s.ttl_ms,
-      keepTtl: s.keep_ttl,
-      session: s.session && this.session,
+      ...("ttl_ms" in s && { ttlMs: s.ttl_ms }),
+      ...(s.keep_ttl && { keepTtl: true }),
+      ...(s.session && { session: this.session }),
       ...this.conditions(s),
     });
   }
@@ -110,7 +109,7 @@ class Runner {
   }
 
   async get(s) {
-    const row = await db.get(this.key(s.key), { snapshot: s.at_mark && this.marked });
+    const row = await db.get(this.key(s.key), s.at_mark ? { snapshot: this.marked } : {});
     return row ? `=${text(row.value)}${row.expires ? " expires" : ""}` : "missing";
   }
 
@@ -123,7 +122,8 @@ class Runner {
   }
 
   async delete_range(s) {
-    return String(await db.deleteRange(...this.span(s)));
+    const open = (s.start ?? s.end) && { fromStart: !s.start, toEnd: !s.end };
+    return String(await db.deleteRange(...this.span(s, open)));
   }
 
   async copy(s) {
@@ -141,7 +141,7 @@ class Runner {
 
   async watch(s) {
     const all = [];
-    for await (const { events } of db.watch(...this.span(s, { after: this.marked }))) {
+    for await (const { events } of db.watch(...this.span(s, { afterVersion: this.marked }))) {
       if (all.push(...events) >= s.count) break;
     }
     return this.pairs(all);
@@ -165,9 +165,8 @@ class Runner {
         s.elect
           ? client.election(name).campaign("", hold, options)
           : client.withLock(name, hold, options)
-      )
-        .catch(failed)
-        .finally(() => client.close());
+      ).finally(() => client.close());
+      released.catch(failed);
     });
   }
 
@@ -184,11 +183,6 @@ class Runner {
       if (++attempts === 1) for (const step of s.during ?? []) await this.run(step);
     });
     return `${attempts} attempts`;
-  }
-
-  async await_loss(s) {
-    const { signal } = this.holders[s.holder].held;
-    if (!signal.aborted) await once(signal, "abort", { signal: AbortSignal.timeout(60_000) });
   }
 
   async run(s) {

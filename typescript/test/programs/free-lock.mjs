@@ -9,7 +9,7 @@ const { Client } = await import("flotilla-kv");
 const [kind, endpoint] = process.argv[2].split(" ");
 const [db, options] = [new Client(endpoint), { ttlMs: 3_600_000 }];
 for (let i = 0; i < 2; i++) {
-  if (kind === "lock") await db.withLock("name", () => {}, options);
-  else await db.election("name").campaign("", () => {}, options);
+  if (kind === "lock") await db.withLock(kind, () => {}, options);
+  else await db.election(kind).campaign("", () => {}, options);
 }
 db.close();
