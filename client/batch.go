@@ -122,8 +122,8 @@ type OpResult struct {
 }
 
 // Batch runs independent operations concurrently, so that they share round trips. The batch is not
-// atomic. Operations on the same key run one after another, in the given order, and all others in no
-// particular order. Result i belongs to ops[i].
+// atomic. Operations on the same key run one after another, in the given order, and all others in
+// no particular order. Result i belongs to ops[i].
 func (c *Client) Batch(ctx context.Context, ops []Op) []OpResult {
 	return orderedBatch(ctx, liveEnv{c}, ops)
 }

@@ -11,8 +11,8 @@ import (
 )
 
 // AtVersion reads the snapshot at version v instead of the current data. The call fails with
-// [ErrTooOld] if that snapshot has been garbage collected, and with [ErrInvalid] if v is 0 or in the
-// future.
+// [ErrTooOld] if that snapshot has been garbage collected, and with [ErrInvalid] if v is 0 or in
+// the future.
 func AtVersion(v Version) ReadOption { return readTime{version: v, versioned: true} }
 
 // AtTime reads the snapshot at time t, according to the cluster's clocks. It includes all writes up

@@ -47,8 +47,8 @@ func ExpiresAt(t time.Time) CompareOption {
 	return func(o *kv.Op) { o.Lifetime = lifetime }
 }
 
-// zeroTime is the lifetime of ExpiresAt with the zero time. No other option has it, and it is out of
-// range.
+// zeroTime is the lifetime of ExpiresAt with the zero time. No other option has it, and it is out
+// of range.
 const zeroTime = kv.Lifetime(math.MaxUint64)
 
 // CopyExpiry gives a written value the expiry of one that was read. expires is the Expires of a

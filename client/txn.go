@@ -337,7 +337,7 @@ func (tx *Tx) setLocked(op kv.Op, err error) {
 		// A failed attempt writes nothing anyway, and its goroutines may outlive it. Any other may
 		// already have committed, so no error is left that could report the lost write.
 		if tx.err == nil {
-			panic(errTxEnded())
+			panic(errTxEnded()) //lint:allow panic a misuse that would otherwise lose a write
 		}
 		return
 	}

@@ -30,8 +30,8 @@ type Watch struct {
 	// After is the version after which changes are delivered. If it is 0, the watch starts at the
 	// current time, which the first batch reports as its version.
 	After hlc.Timestamp
-	// Validate, if set, checks After for the cluster with this ID. The driver calls it, and does not
-	// start the watch after an error.
+	// Validate, if set, checks After for the cluster with this ID. The driver calls it, and does
+	// not start the watch after an error.
 	Validate func(cluster uint64) error
 	// Unordered delivers changes as they arrive, ordered only per key. A batch's Version is then a
 	// lower bound: everything up to it has been delivered, and possibly some later changes.

@@ -2,9 +2,9 @@
 // data, so it stops the node. Operational errors (a full disk, malformed data from a peer, a
 // caller's mistake) are returned as errors instead.
 //
-// No other package panics. Only tests and the simulator recover from a Violation, and they then end
-// the run. Cheap checks always run; expensive ones run only if Enabled is true. All functions are
-// safe for concurrent use.
+// Only tests and the simulator recover from a Violation, and they then end the run. Cheap checks
+// always run; expensive ones run only if Enabled is true. All functions are safe for concurrent
+// use.
 package invariant
 
 import (

@@ -203,7 +203,8 @@ func putBesideWatches(f *fixture) step {
 	f.b.must(inParallel(f.n, shapeBatch, func(user int) error {
 		opened := make(chan error, 1)
 		f.watchers.Go(func() {
-			for _, err := range f.native.WatchPrefix(f.ctx, inbox(user), client.AfterVersion(before)) {
+			after := client.AfterVersion(before)
+			for _, err := range f.native.WatchPrefix(f.ctx, inbox(user), after) {
 				select {
 				case opened <- err:
 				default:
@@ -234,7 +235,8 @@ func resumeWatch(f *fixture) step {
 		if err != nil {
 			return 0, err
 		}
-		for batch, err := range f.native.WatchPrefix(f.ctx, f.key(""), client.AfterVersion(position)) {
+		after := client.AfterVersion(position)
+		for batch, err := range f.native.WatchPrefix(f.ctx, f.key(""), after) {
 			if position = batch.Version; err != nil || position >= written {
 				return 1, err
 			}
