@@ -50,7 +50,7 @@ func (l *keyspaceLoads) start(name string, source rows.Iterator) error {
 	for size := 0; size < smallKeyspaceBytes; {
 		row, err := source.Next()
 		if err == io.EOF {
-			load := l.newLoad()
+			load := l.newLoad(name)
 			l.group.Go(func() error { return load(rows.FromSlice(first)) })
 			return context.Cause(l.ctx)
 		} else if err != nil {
@@ -58,11 +58,11 @@ func (l *keyspaceLoads) start(name string, source rows.Iterator) error {
 		}
 		first, size = append(first, row.Clone()), size+len(row.Key)+len(row.Value)+rowMemory
 	}
-	return l.newLoad()(rows.Merge(rows.FromSlice(first), source))
+	return l.newLoad(name)(rows.Merge(rows.FromSlice(first), source))
 }
 
 // newLoad reserves the next place in the result, and returns the function that fills it.
-func (l *keyspaceLoads) newLoad() func(rows.Iterator) error {
+func (l *keyspaceLoads) newLoad(name string) func(rows.Iterator) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	place := len(l.result.Keyspaces)
@@ -84,6 +84,7 @@ func (l *keyspaceLoads) newLoad() func(rows.Iterator) error {
 		Revision: l.o.Revision, SameCluster: l.sameCluster, Timeout: l.cluster.Timeout,
 		NewLeaseIDs: true, Progress: note, Creations: l.creations, KeepAuth: !l.o.RollBackAccess,
 	}
+	o.UnusedAt, o.ShortRevisions = l.short[name]
 	return func(source rows.Iterator) error {
 		loaded, err := keyspaces.Load(l.ctx, l.cluster.Client, source, o)
 		note(loaded)

@@ -109,7 +109,7 @@ func TestFullRestoreIntoANewSecureCluster(t *testing.T) {
 	order := &pb.RangeResponse{}
 	next.etcd("orders", kv.VerbAsk, &pb.RangeRequest{Key: []byte("o")}, order)
 	if len(order.Kvs) != 1 || !isNewLease(order.Kvs[0].Lease) ||
-		order.Header.Revision < lost.Time().UnixMicro() {
+		order.Header.Revision < 1e13 || order.Header.Revision >= 1e14 {
 		t.Errorf("the keyspace has %v", order)
 	}
 	if all := next.sessions(); len(all) != 1 || all[0].ID == session.ID() || all[0].Name != "worker" ||

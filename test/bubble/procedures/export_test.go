@@ -37,7 +37,7 @@ func TestATeamsExportAndImportLeaveSessionsAndLocksAlone(t *testing.T) {
 		if !strings.Contains(out, `"records":1,`) || !strings.Contains(out, "ads/banner") {
 			t.Errorf("the export is:\n%s", out)
 		}
-		file, before := filepath.Join(t.TempDir(), "old.tsv"), c.run("kv", "get", "ads/job/line")
+		file, before := filepath.Join(w.t.TempDir(), "old.tsv"), c.run("kv", "get", "ads/job/line")
 		w.must(os.WriteFile(file, []byte("ads/job/line\t1 2\n"), 0o600))
 		for _, flag := range []string{team, "--bulk"} {
 			p := c.start("kv", "import", file, flag)
