@@ -58,8 +58,8 @@ func (s shortKeyspaces) markUnused(ctx context.Context, c *cluster) error {
 	if err != nil {
 		return err
 	}
-	// The ranges know of a new keyspace before the driver does, and the driver still lists a removed
-	// one until it has learned where its name is kept.
+	// The ranges know of a new keyspace before the driver does, and the driver still lists a
+	// removed one until it has learned where its name is kept.
 	heads, err := c.keyspaceHeads(ctx)
 	if err != nil {
 		return err
@@ -77,7 +77,8 @@ func (s shortKeyspaces) markUnused(ctx context.Context, c *cluster) error {
 		_, exists := slices.BinarySearchFunc(heads, head, bytes.Compare)
 		if !exists && !slices.ContainsFunc(ranges, func(r *adminpb.RangeInfo) bool {
 			d := r.GetDescriptor_()
-			return bytes.Equal(d.GetStart(), head) || d.Holds(head) && descriptor.MayHaveHeld(d, head)
+			return bytes.Equal(d.GetStart(), head) ||
+				d.Holds(head) && descriptor.MayHaveHeld(d, head)
 		}) {
 			s[name] = now
 		}
