@@ -34,7 +34,9 @@ type greeting struct {
 // greetAll contacts the endpoints, and records their errors in why.
 func (c *Client) greetAll(ctx context.Context, why map[string]string) *greeting {
 	addrs, began := c.directory.candidates(), c.now()
-	g := &greeting{addrs: addrs, answers: make(chan greeted, len(addrs)), results: map[string]error{}}
+	g := &greeting{
+		addrs: addrs, answers: make(chan greeted, len(addrs)), results: map[string]error{},
+	}
 	for _, addr := range addrs {
 		if why[addr] == "" {
 			why[addr] = "no response"

@@ -126,12 +126,13 @@ func describeMember(call grpc.ServerStream) string {
 
 // callSilentMembers keeps calling the members that watchSplitBrain has found silent, so that a node
 // with --init at one of their addresses learns of this cluster.
-func (n *node) callSilentMembers(ctx context.Context) error {
-	return ctxtime.Every(ctx, callSilentEvery, func() {
+func (n *node) callSilentMembers(
+	ctx context.Context, silent *atomic.Pointer[[]*metapb.NodeDescriptor],
+) {
+	_ = ctxtime.Every(ctx, callSilentEvery, func() { // ends only with ctx
 		var calls sync.WaitGroup
 		defer calls.Wait()
-		silent, _ := n.silent.Load().([]*metapb.NodeDescriptor)
-		for _, member := range silent {
+		for _, member := range *silent.Load() {
 			calls.Go(func() {
 				_, _ = n.s.checkCluster(ctx, member.GetAddress(), n.cluster, callSilentEvery)
 			})

@@ -111,14 +111,20 @@ func (s *Server) refuseIfGone(ctx context.Context, m *bootInfo) error {
 // watchSplitBrain polls the unresponsive members while this node runs the placement driver. It
 // stops the node if one of them belongs to a cluster that has decommissioned this node.
 func (n *node) watchSplitBrain(ctx context.Context) error {
+	var silent atomic.Pointer[[]*metapb.NodeDescriptor]
+	var calling sync.WaitGroup
+	defer calling.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	silent.Store(new([]*metapb.NodeDescriptor))
+	calling.Go(func() { n.callSilentMembers(ctx, &silent) })
 	var turns search
 	for ; ctx.Err() == nil; ctxtime.Sleep(ctx, splitBrainEvery) {
 		if seen := n.splitBrainSeen.Load(); seen != nil && time.Since(*seen) > splitBrainAlarmFor {
 			n.s.alarms.Clear(splitBrainAlarm)
 		}
-		silent := n.silentMembers(ctx)
-		n.silent.Store(silent)
-		addrs := turns.addresses(nil, silent, n.self, time.Now())
+		silent.Store(new(n.silentMembers(ctx)))
+		addrs := turns.addresses(nil, *silent.Load(), n.self, time.Now())
 		at := n.s.decommissionedAt(metadata.AppendToOutgoingContext(ctx, drivesKey,
 			strconv.FormatUint(uint64(n.self), 10)), addrs, joinTimeout)
 		if at != "" {

@@ -79,7 +79,8 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 	if e == nil {
 		return nil
 	}
-	stream.SetTrailer(s.lineage.Load().metadata) // after a header, gRPC's retry policies would not apply
+	// After a header, gRPC's retry policies would not apply.
+	stream.SetTrailer(s.lineage.Load().metadata)
 	trailers := metadata.Pairs("flotilla-code", e.Code.String(),
 		"flotilla-maybe-applied", strconv.FormatBool(e.MaybeApplied))
 	if e.Code == apipb.Code_CONDITION_FAILED {
