@@ -177,8 +177,8 @@ def _nonempty(name: str, data: Data, alternative: str) -> bytes:
     """Return an argument of a range deletion, or no bytes if it was omitted."""
     if data is OMITTED:
         return b""
-    if data is None or not (key := to_bytes(data)):
-        raise InvalidArgument(f"{name} is {data!r}: pass a key, or instead {alternative}")
+    if not (key := to_bytes(data)):
+        raise InvalidArgument(f"{name} is empty: pass a key, or instead {alternative}")
     return key
 
 

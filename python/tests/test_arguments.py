@@ -94,7 +94,7 @@ def test_a_deletion_has_no_side_that_is_open_by_accident(db: Client, delete: Cal
     fill(db)
     valid = {"prefix": "log/", "start": "log/1", "end": "log/2"}
     refused: list[dict[str, Any]] = [
-        *({**valid, name: missing} for name in valid for missing in (None, b"", "")),
+        *({**valid, name: missing} for name in valid for missing in (b"", "")),
         *({"prefix": "log/", side: "log/2"} for side in ("start", "end")),
         *({side: "log/2"} for side in ("start", "end")),
         *({side: True} for side in ("from_start", "to_end")),
@@ -110,6 +110,9 @@ def test_a_deletion_has_no_side_that_is_open_by_accident(db: Client, delete: Cal
     for arguments in refused:
         with pytest.raises(flotilla.InvalidArgument):
             delete(db, **arguments)
+    for name in valid:
+        with pytest.raises(TypeError):
+            delete(db, **{**valid, name: None})
     assert [row.key for row in db.scan()] == KEYS
 
 

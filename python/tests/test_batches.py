@@ -351,11 +351,12 @@ def test_a_backlog_of_calls_is_limited_and_delays_no_keep_alive(
 def test_batches_that_no_node_has_confirmed_are_limited_in_size(gateway: Gateway) -> None:
     async def test(db: AsyncClient) -> None:
         async with db.session(600) as session:
+            await db.get("k")  # or the writes would first read a version, in batches
             value = bytes(9000)  # 12 kB as JSON
-            stuck = start(db, (db.put("stuck", value) for _ in range(400)))
-            await until(lambda: gateway.keys_in("batch").count(b"stuck") >= 80)
+            stuck = start(db, (db.put(f"stuck/{i}", value) for i in range(400)))
+            await until(lambda: len(gateway.keys_in("batch")) >= 80)
             await session._keep_alive(NEVER)
-            assert gateway.keys_in("batch").count(b"stuck") * 12_000 < (1 << 20) + (256 << 10)
+            assert len(gateway.keys_in("batch")) * 12_000 < (1 << 20) + (256 << 10)
             gateway.unstuck.set()
             await asyncio.gather(*stuck)
 
