@@ -57,7 +57,10 @@ func runCases(
 			return slices.Contains(ops, s["op"].(string))
 		})
 	}
-	maps.DeleteFunc(cases, func(name string, _ []map[string]any) bool { return has(name, unsupported...) })
+	exempt := exemptTests(t, "cases")
+	maps.DeleteFunc(cases, func(name string, _ []map[string]any) bool {
+		return has(name, unsupported...) || slices.Contains(exempt, name)
+	})
 	names := slices.Sorted(maps.Keys(cases))
 	var input strings.Builder
 	for _, name := range names {
@@ -132,6 +135,9 @@ func TestPythonUnit(t *testing.T) {
 	bin := filepath.Dir(testcluster.Binary(t, "flotilla"))
 	cmd := exec.CommandContext(t.Context(), *python, "-IB", "-X", "dev", "-m", "pytest", "-q", "--tb=short",
 		"-p", "no:cacheprovider", *source+"/python/tests")
+	for _, name := range exemptTests(t, "python") {
+		cmd.Args = append(cmd.Args, "--deselect", "tests/"+name)
+	}
 	cmd.Env = append(os.Environ(), "FLOTILLA_BIN_DIR="+bin, "PATH="+bin+":"+os.Getenv("PATH"),
 		"FLOTILLA_TEST_PORT="+strings.TrimSpace(jsonOf(t, testport.Block(t))))
 	if output, err := cmd.CombinedOutput(); err != nil {

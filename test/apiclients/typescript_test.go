@@ -43,6 +43,9 @@ func TestTypeScriptUnit(t *testing.T) {
 	args := map[string][]string{
 		"node": {"--test"}, "deno": {"test", "-A", "--no-check"}, "bun": {"test"},
 	}[filepath.Base(*jsRuntime)]
+	for _, name := range exemptTests(t, "typescript") { // only Node.js runs a release's tests
+		args = append(args, "--test-skip-pattern=^"+regexp.QuoteMeta(name)+"$")
+	}
 	cmd := exec.CommandContext(t.Context(), *jsRuntime, append(args, files...)...)
 	bin := filepath.Dir(testcluster.Binary(t, "flotilla"))
 	cmd.Dir, cmd.Env = *typescript, append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"))
