@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"bytes"
 	"context"
 	"slices"
 	"sync"
@@ -31,7 +30,8 @@ func (t *tenure) noteLoads(ctx context.Context, markers []record.Restore) {
 	var loads []format.Loading
 	for _, m := range markers {
 		if l, ok := m.PartialLoad(); ok {
-			loads = append(loads, format.Loading{Prefix: l.Destination, Began: l.Began})
+			loads = append(loads,
+				format.Loading{Prefix: l.Destination, Began: l.Began, Closed: m.Closed})
 		}
 	}
 	if err := t.updateLoadNote(ctx, loads); err != nil {
@@ -53,11 +53,8 @@ func (t *tenure) updateLoadNote(ctx context.Context, loads []format.Loading) err
 		}
 	}
 	old := *n.last
-	same := func(a, b format.Loading) bool {
-		return a.Began == b.Began && bytes.Equal(a.Prefix, b.Prefix)
-	}
 	if open := old.Sequence != 0 && old.To == 0; open == (loads != nil) &&
-		slices.EqualFunc(n.listed, loads, same) {
+		slices.EqualFunc(n.listed, loads, format.Loading.Equal) {
 		return nil
 	}
 	now, err := t.clusterNow(ctx)
@@ -78,6 +75,9 @@ func (t *tenure) updateLoadNote(ctx context.Context, loads []format.Loading) err
 	}
 	if err == nil {
 		n.last, n.listed = &next, loads
+		// Or the latest state of an idle cluster would seem to be inside a load that has ended.
+		t.update(func() { t.wanted = max(t.wanted, now) })
+		t.wakeLog.Give()
 	}
 	return err
 }

@@ -2,11 +2,13 @@ package format
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
@@ -36,6 +38,15 @@ type Loading struct {
 	Prefix []byte `json:"prefix"`
 	// Began is below all of its writes, or is 0 if only the period is known.
 	Began hlc.Timestamp `json:"began"`
+	// Closed is set for a restore that kept clients away from the keys.
+	Closed bool `json:"closed,omitempty"`
+	// Ended is above all of its writes, perhaps by far. Only UnfinishedLoads sets it.
+	Ended hlc.Timestamp `json:"-"`
+}
+
+// Equal reports whether two loads are the same.
+func (l Loading) Equal(o Loading) bool {
+	return l.Began == o.Began && l.Closed == o.Closed && bytes.Equal(l.Prefix, o.Prefix)
 }
 
 // LoadList is the contents of a note.
@@ -90,27 +101,29 @@ func (b *Backup) Loads(ctx context.Context) (all []Load, err error) {
 	return all, err
 }
 
-// LoadBegan returns a moment just before the first load that was unfinished at a timestamp, and
-// that may write keys with an internal prefix. It returns 0 if there was none.
-func (b *Backup) LoadBegan(
+// UnfinishedLoads returns the loads that were unfinished at a timestamp, and that may write keys
+// with an internal prefix. Each has a Began, by which they are ordered.
+func (b *Backup) UnfinishedLoads(
 	ctx context.Context, prefix []byte, at hlc.Timestamp,
-) (began hlc.Timestamp, _ error) {
+) (loads []Loading, _ error) {
 	notes, err := b.Loads(ctx)
 	if err != nil {
-		return 0, err
-	}
-	note := func(ts hlc.Timestamp) {
-		if ts < at && (began == 0 || ts < began) {
-			began = max(ts, 1)
-		}
+		return nil, err
 	}
 	end := hlc.MaxTimestamp // of the loads that only earlier notes list
+	add := func(l Loading, from hlc.Timestamp) {
+		l.Began, l.Ended = max(l.Began, from), end
+		if l.Began < at && !slices.ContainsFunc(loads, l.Equal) &&
+			(bytes.HasPrefix(l.Prefix, prefix) || bytes.HasPrefix(prefix, l.Prefix)) {
+			loads = append(loads, l)
+		}
+	}
 	for i := len(notes) - 1; i >= 0 && at < end; i-- {
 		n := notes[i]
 		if n.To != 0 {
 			listed := i > 0 && notes[i-1].To == 0 && notes[i-1].Sequence+1 == n.Sequence
 			if end = n.To; !listed && at < end {
-				note(n.From)
+				add(Loading{}, n.From)
 			}
 			continue
 		}
@@ -119,14 +132,13 @@ func (b *Backup) LoadBegan(
 		}
 		list, err := b.readLoad(ctx, n)
 		if err != nil {
-			return 0, err
+			return nil, err
 		}
 		for _, l := range list.Loads {
-			if bytes.HasPrefix(l.Prefix, prefix) || bytes.HasPrefix(prefix, l.Prefix) {
-				note(max(l.Began, n.From))
-			}
+			add(l, n.From)
 		}
 		end = min(end, list.Seen)
 	}
-	return began, nil
+	slices.SortStableFunc(loads, func(a, b Loading) int { return cmp.Compare(a.Began, b.Began) })
+	return loads, nil
 }

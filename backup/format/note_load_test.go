@@ -41,7 +41,8 @@ func TestAMomentIsInsideOnlyTheLoadsOfItsKeys(t *testing.T) {
 		{"b/", 25, 0}, {"b/", 49, 30}, {"b/", 50, 0}, {"c/", 35, 0}, {"", 35, 20}, {"", 55, 0},
 		{"c/", 65, 60}, {"c/", 75, 0}, {"c/", 85, 80},
 	} {
-		if got, err := b.LoadBegan(ctx, []byte(c.prefix), c.at); got != c.want || err != nil {
+		loads, err := b.UnfinishedLoads(ctx, []byte(c.prefix), c.at)
+		if got := append(loads, format.Loading{})[0].Began; got != c.want || err != nil {
 			t.Errorf("%q at %d: got %d, %v, want %d", c.prefix, c.at, got, err, c.want)
 		}
 	}
@@ -63,7 +64,7 @@ func TestALoadNoteIsEncrypted(t *testing.T) {
 	if data, _ := store.Get(ctx, note.String(), 1<<20); err != nil || bytes.Contains(data, []byte("prefix")) {
 		t.Errorf("stored %q: %v", data, err)
 	}
-	if began, err := b.LoadBegan(ctx, []byte("b/"), 20); began != 0 || err != nil {
-		t.Errorf("the note is not read back: %d, %v", began, err)
+	if loads, err := b.UnfinishedLoads(ctx, []byte("b/"), 20); loads != nil || err != nil {
+		t.Errorf("the note is not read back: %v, %v", loads, err)
 	}
 }

@@ -1,14 +1,18 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
+	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/ops/record"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -75,9 +79,13 @@ func (r *run) withdraw(ctx context.Context, cause error) error {
 	return cause
 }
 
-func (c *cluster) isClosed(ctx context.Context, m *marker) (bool, error) {
+func (c *cluster) canClose(ctx context.Context) (bool, error) {
 	status, err := callAdmin(ctx, c, adminpb.AdminClient.Status, &adminpb.StatusRequest{})
-	if err != nil || version.Cluster(status.GetClusterVersion()) < version.ClosedSpans {
+	return version.Cluster(status.GetClusterVersion()) >= version.ClosedSpans, err
+}
+
+func (c *cluster) isClosed(ctx context.Context, m *marker) (bool, error) {
+	if can, err := c.canClose(ctx); !can {
 		return false, err
 	}
 	return bulk.IsClosed(ctx, c.Conn, m.closedPrefix())
@@ -90,6 +98,43 @@ func (c *cluster) abandonSpan(ctx context.Context, m *marker) error {
 		return err
 	}
 	return bulk.ReopenPrefix(ctx, c.Conn, m.closedPrefix(), epoch)
+}
+
+// closeHalfRestored gives a standby an interrupted restore for each prefix that its primary had
+// closed at the promotion's version.
+func (p *promotion) closeHalfRestored(ctx context.Context) error {
+	if p.backup == nil || p.backup.ID() != p.progress().GetBackup() {
+		return nil
+	}
+	limited, cancel := p.Limit(ctx)
+	defer cancel()
+	loads, err := p.backup.UnfinishedLoads(limited, nil, p.result.Version)
+	if err != nil && !p.options.AsIs {
+		return err
+	}
+	loads = slices.DeleteFunc(loads, func(l format.Loading) bool {
+		return !l.Closed || len(l.Prefix) < 2 // a full restore closes no prefix
+	})
+	if len(loads) == 0 {
+		return nil
+	}
+	if can, err := p.canClose(ctx); !can {
+		return cmp.Or(err, errors.New("run flotilla upgrade finalize first"))
+	}
+	for _, l := range loads {
+		scope := Scope{Prefix: string(l.Prefix[1:])}
+		m := newMarker(&Options{Scope: scope}, 0)
+		m.Closed, m.state.Request, m.state.Began, m.state.Stopped = true, "", l.Began, true
+		m.Description = fmt.Sprintf("%v, which the primary had begun,", scope)
+		m.Advice = scope.IncompleteAdvice()
+		holder := record.NewHolder(p.Conn, m.Header)
+		holder.Shared = true // with an earlier run of the promotion
+		if err := holder.Put(ctx, m.encode()); err != nil {
+			return err
+		}
+		p.warnf("the %v is half restored, and refuses its clients until you %s", scope, m.Advice)
+	}
+	return CloseUnfinished(ctx, p.Conn)
 }
 
 // CloseUnfinished closes the prefixes of interrupted restores again. A recovery calls it before it

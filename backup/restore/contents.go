@@ -126,7 +126,7 @@ func readContents(
 	if err == nil && o.At != 0 {
 		err = c.checkDeletions(ctx, result)
 	}
-	if err == nil && o.Keyspace == "" && !o.Undelete {
+	if err == nil && o.Keyspace == "" && !o.Undelete && !o.follows {
 		err = c.checkLoads(ctx, b, result)
 	}
 	if errors.Is(err, client.ErrNotFound) && c.lost(o.span()) {
@@ -139,14 +139,41 @@ func readContents(
 	return c, nil
 }
 
-// checkLoads reports if the source was in the middle of a load of keys in the scope.
+// checkLoads reports if the source was in the middle of a load of keys in the scope. It refuses a
+// state that the source itself kept from its clients.
 func (c *contents) checkLoads(ctx context.Context, b *format.Backup, result *Result) error {
-	began, err := b.LoadBegan(ctx, c.o.internalPrefix(), c.At)
-	if began != 0 {
+	loads, err := b.UnfinishedLoads(ctx, c.o.internalPrefix(), c.At)
+	loads = slices.DeleteFunc(loads, func(l format.Loading) bool { return c.hadEnded(ctx, b, l) })
+	for _, l := range loads {
+		if l.Closed && !c.o.Salvage {
+			return fmt.Errorf("the prefix %s was half restored at that moment: choose a later one, or the one before with --at %d, or add --salvage to take it as it was", humanize.Key(l.Prefix), uint64(loads[0].Began))
+		}
+	}
+	if len(loads) > 0 {
 		result.Incomplete = true
-		result.warnf("a restore or a bulk import was unfinished at that moment, so it has loaded only some keys: repeat it afterwards, or restore an earlier moment with --at %d", uint64(began))
+		result.warnf("a restore or a bulk import was unfinished at that moment, so it has loaded only some keys: repeat it afterwards, or restore an earlier moment with --at %d", uint64(loads[0].Began))
 	}
 	return err
+}
+
+// hadEnded reports whether the log shows that a load wrote nothing to the scope after the moment.
+// An agent notices the end late, especially if it runs on a schedule.
+func (c *contents) hadEnded(ctx context.Context, b *format.Backup, l format.Loading) bool {
+	span := c.o.span()
+	if len(l.Prefix) > 0 {
+		span = span.Intersect(format.Span{Start: l.Prefix, End: kv.PrefixEnd(l.Prefix)})
+	}
+	if l.Ended == history.Latest {
+		return false
+	}
+	end, err := history.Locate(ctx, b.WithTimeline(c.Timeline), l.Ended)
+	if err != nil {
+		return false
+	}
+	o := history.Options{Spans: []format.Span{span}, TempDir: c.o.TempDir}
+	changes, err := end.Changes(ctx, c.At, o)
+	written := errors.New("written")
+	return err == nil && rows.Each(changes, func(rows.Row) error { return written }) == nil
 }
 
 // close releases the temporary files. They have no names, so an error leaves nothing behind.

@@ -98,6 +98,7 @@ func (v *verifier) chooseSnapshot(ctx context.Context) error {
 
 func (v *verifier) compare(ctx context.Context) error {
 	b := v.backup.WithTimeline(format.Timeline(v.progress().Timeline))
+	v.o.follows = true
 	saved, err := readContents(ctx, b, &v.o, v.result.Version, &Result{})
 	if err != nil {
 		return err

@@ -40,7 +40,7 @@ var _ = register("backup",
 		prepare: func(c *cluster, n int) func() { return c.importRanges(n, "--bulk") },
 	},
 	operation{
-		name: "flotilla restore --prefix, 100 ranges", regions: 44, client: 38,
+		name: "flotilla restore --prefix, 100 ranges", regions: 56, client: 48,
 		manual: "`flotilla restore --prefix`: 100 ranges",
 		prepare: func(c *cluster, _ int) func() {
 			prefix, keys, dir := c.backedUp(100)
@@ -48,7 +48,7 @@ var _ = register("backup",
 		},
 	},
 	operation{
-		name: "flotilla restore, 100 ranges", regions: 64, client: 56,
+		name: "flotilla restore, 100 ranges", regions: 86, client: 74,
 		prepare: func(c *cluster, _ int) func() {
 			_, keys, dir := c.backedUp(100)
 			return c.restore(keys, "--backup", dir, "--skip-backup-check")
@@ -57,7 +57,7 @@ var _ = register("backup",
 	// In both layouts, the tools are close to the nodes and far from the object store. This changes
 	// the delays, so it comes last.
 	operation{
-		name: "back up, verify and restore 100 ranges with a distant store", regions: 90, client: 90,
+		name: "back up, verify and restore 100 ranges with a distant store", regions: 96, client: 96,
 		prepare: func(c *cluster, _ int) func() {
 			prefix, keys := c.wide(100)
 			c.arrange(near)
@@ -75,7 +75,7 @@ var _ = register("backup",
 
 var _ = register("restored-keyspaces",
 	operation{
-		name: "flotilla restore, N keyspaces", n: 3, regions: 82, client: 72, growth: 4,
+		name: "flotilla restore, N keyspaces", n: 3, regions: 106, client: 92, growth: 4,
 		prepare: func(c *cluster, n int) func() {
 			dir := c.newBackup()
 			c.nearby(func() {

@@ -134,7 +134,9 @@ func TestAnInterruptedRestoreKeepsItsClientsAway(t *testing.T) {
 				w.wantText(c.get("a/1", client.AtVersion(client.Version(inside))), "were being restored")
 				c.backUp()
 				dryRun := []string{"restore", c.flag(), "--replace", "--dry-run", "--at", fmt.Sprint(inside), "--prefix"}
-				w.wantText(fmt.Sprint(c.start(append(dryRun, "a/")...).Wait()), "exited with 1", "was unfinished")
+				w.wantText(fmt.Sprint(c.start(append(dryRun, "a/")...).Wait()), "exited with 1", "half restored")
+				salvage := c.start(append(dryRun, "a/", "--salvage")...)
+				w.wantText(fmt.Sprint(salvage.Wait()), "exited with 1", "was unfinished")
 				c.run(append(dryRun, "b")...)
 				c.restore("--prefix a/ --replace --dry-run --at", before)
 			}
@@ -196,6 +198,30 @@ func TestARestoreOfAPrefixBeforeTheUpgradeIsFinalized(t *testing.T) {
 		c.restore("--prefix a/ --replace --at", then)
 		c.run("mode", "read-write")
 		w.wantText(c.get("a/1")+c.get("a/2"), "thenthen")
+	})
+}
+
+func TestAPromotionKeepsAHalfRestoredPrefixClosed(t *testing.T) {
+	at(t, 0, func(w *world) {
+		a := w.cluster("a", 1).withBackup()
+		then := a.put("then", "a/1", "b")
+		a.put("later", "a/1")
+		a.backUp()
+		o := restore.Options{Scope: restore.Scope{Prefix: "a/"}, Replace: true, At: hlc.Timestamp(then)}
+		w.wantText(fmt.Sprint(a.restoreUntil(o, isLoading)), "run the same command again")
+		a.put("served", "b")
+		a.backUp()
+		b := backedUp{w.cluster("b", 1), a.dir}
+		standby := b.start("standby", "run", b.flag())
+		for b.Mode().GetStandby().GetApplied() == 0 {
+			if time.Sleep(time.Second); !standby.Running() || time.Since(w.began) > time.Minute {
+				w.t.Fatalf("the standby has no copy:\n%s", standby.Log())
+			}
+		}
+		w.wantText(b.run("standby", "promote", b.flag(), "--apply"), "half restored")
+		w.wantText(b.get("a/1")+b.get("b"), "being restored", "served")
+		b.restore("--prefix a/ --replace --at", then)
+		w.wantText(b.get("a/1"), "then")
 	})
 }
 
