@@ -3,7 +3,6 @@ package restore
 import (
 	"context"
 	"errors"
-	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
@@ -84,22 +83,17 @@ func (r *run) loadKeyspaces(ctx context.Context) error {
 	if err := r.removeKeyspaces(ctx); err != nil || r.o.DryRun || r.sameCluster {
 		return err
 	}
-	// Again, for a keyspace whose creation had begun just before the marker was stored.
-	low, err := r.raiseOtherKeyspaces(ctx)
-	for _, name := range low {
-		r.result.warnf("a client wrote to keyspace %s before the restore could raise its revision, which may therefore repeat: restart the clients that used it in the lost cluster", name)
-	}
-	return err
+	return r.raiseOtherKeyspaces(ctx)
 }
 
 // raiseOtherKeyspaces raises the revisions of the destination's empty keyspaces that the backup
 // lacks. The source may have used their names. Reconnecting clients create such keyspaces by
-// reading, which leaves no rows, so only the range boundaries reveal them. It returns the
-// keyspaces that clients have already written to at low revisions.
-func (r *run) raiseOtherKeyspaces(ctx context.Context) (low []string, err error) {
-	heads, err := r.cluster.keyspaceHeads(ctx)
+// reading, which leaves no rows, so only the range boundaries reveal them.
+func (r *run) raiseOtherKeyspaces(ctx context.Context) error {
+	c := r.cluster
+	heads, err := c.keyspaceHeads(ctx)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	var names []string
 	for _, head := range heads {
@@ -108,30 +102,17 @@ func (r *run) raiseOtherKeyspaces(ctx context.Context) (low []string, err error)
 			names = append(names, name)
 		}
 	}
-	isLow, err := inParallel(ctx, names, r.raiseKeyspace)
-	for i := range isLow {
-		if isLow[i] {
-			low = append(low, names[i])
+	_, err = inParallel(ctx, names, func(ctx context.Context, name string) (any, error) {
+		s, err := c.stat(ctx, name)
+		if err != nil || s.Used {
+			return nil, err
 		}
-	}
-	return low, err
-}
-
-// raiseKeyspace is raiseOtherKeyspaces for one keyspace.
-func (r *run) raiseKeyspace(ctx context.Context, name string) (low bool, _ error) {
-	c := r.cluster
-	s, err := c.stat(ctx, name)
-	if err == nil && !s.Used {
 		// Keeping the settings of a deleted keyspace would recreate it.
-		_, err = keyspaces.Clear(ctx, c.Client, keyspaces.Options{
+		return keyspaces.Clear(ctx, c.Client, keyspaces.Options{
 			Name: name, KeepSettings: s.Exists, Timeout: c.Timeout,
 		})
-	}
-	raised := s.Revision >= time.UnixMilli(r.marker.At.Wall()).UnixMicro()
-	if s.Used && !raised || errors.Is(err, keyspaces.ErrNotEmpty) {
-		return true, nil
-	}
-	return false, err
+	})
+	return err
 }
 
 // extraKeyspaces returns the keyspaces that a full restore removes.

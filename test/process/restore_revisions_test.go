@@ -3,14 +3,12 @@ package process
 import (
 	"context"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"github.com/flotilla-kv/flotilla/backup/restore"
 	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
@@ -142,31 +140,6 @@ func TestAKeyspaceThatTheBackupLacksRepeatsNoRevision(t *testing.T) {
 	third := startEtcdRig(t, dir)
 	third.restore(backup)
 	wantStartAfter(t, third.conn, "later", time.UnixMicro(lost+2))
-}
-
-func TestARestoreWarnsOfAKeyspaceThatAClientWroteFirst(t *testing.T) {
-	long(t)
-	dir := t.TempDir()
-	old, next := startEtcdRig(t, dir), startEtcdRig(t, dir)
-	old.put("k", "v")
-	old.ok("backup init")
-	old.ok("backup run --once")
-	next.ok("etcd create early --quota 1GiB")
-
-	// Both writes follow the check that the cluster is empty. Only "early" has a low revision.
-	result, err := restore.Run(t.Context(), next.admin, next.openBackup(), restore.Options{
-		Began: func(restore.Result) {
-			putInKeyspace(t, next.conn, "early")
-			putInKeyspace(t, next.conn, "late")
-		},
-	})
-	next.check(err)
-	if w := result.Warnings; len(w) != 1 || !strings.Contains(w[0], "wrote to keyspace early") {
-		t.Errorf("the warnings are %q, want one about keyspace early", w)
-	}
-	if revision := putInKeyspace(t, next.conn, "early"); revision != 3 {
-		t.Errorf("the second put has revision %d: the restore changed the keyspace", revision)
-	}
 }
 
 // Such a cluster has never needed the version that backups and "flotilla recover" raise it to.
