@@ -63,7 +63,8 @@ func TestAStreamOfANamelessCertificateEndsWithTheOpenCluster(t *testing.T) {
 		guard.Install(&metapb.AccessList{})
 		nameless := oneCaller{caller: guard.Caller(certs.Unnamed, nil, nil)}
 		info := &grpc.StreamServerInfo{FullMethod: pb.Watch_Watch_FullMethodName}
-		err := New(Config{Auth: nameless}).stream(nil, nameless, info, func(_ any, s grpc.ServerStream) error {
+		server := New(Config{Auth: nameless})
+		err := server.stream(nil, nameless, info, func(_ any, s grpc.ServerStream) error {
 			if err := s.SendMsg(nil); err != nil {
 				t.Errorf("before %s: %v", name, err)
 			}

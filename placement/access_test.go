@@ -11,7 +11,9 @@ func TestNoNodeLearnsOfAccessBeforeTheDefaultListIsStored(t *testing.T) {
 	t.Parallel()
 	kv := newMemKV()
 	start := func(defaultVersion uint64) *Driver {
-		first := func(version.Cluster) *metapb.AccessList { return &metapb.AccessList{Version: defaultVersion} }
+		first := func(version.Cluster) *metapb.AccessList {
+			return &metapb.AccessList{Version: defaultVersion}
+		}
 		d := NewDriver(Config{Self: 1, ClusterID: 7, KV: kv, DefaultAccess: first})
 		d.SetActive(true, 0)
 		return d

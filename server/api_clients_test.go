@@ -101,12 +101,14 @@ func TestASessionIDDoesNotNameUnreadableKeys(t *testing.T) {
 	t.Parallel()
 	r, root, ann := secured(t, map[string]access.Permissions{"a/": access.Read | access.Write}, withAPI)
 	ctx, c, key := t.Context(), r.apiAs(t, "ann"), []byte("b/hidden")
-	s, err := root.NewSession(ctx, time.Minute)
-	noErrors(t, err)
-	id, own := uint64(s.ID()), putOf("a/own", "")
-	own.Lifetime = &apipb.Write_Session{Session: id}
-	noErrors(t, errOf(s.Put(ctx, key, nil)), errOf(s.Put(ctx, []byte("c/hidden"), nil)))
-	c.write(own)
+	s, err := ann.NewSession(ctx, time.Minute)
+	noErrors(t, err, errOf(s.Put(ctx, []byte("a/own"), nil)))
+	id := uint64(s.ID())
+	for _, hidden := range []string{string(key), "c/hidden"} {
+		put := putOf(hidden, "")
+		put.Lifetime = &apipb.Write_Session{Session: id}
+		r.apiAs(t, "root").write(put)
+	}
 	_, err = ann.EndSession(ctx, s.ID())
 	seen := fmt.Sprint(err, c.expect(403, "POST", "/v1/end-session", fmt.Sprintf(`{"session":"%d"}`, id)).body)
 	for limit := range uint32(4) {

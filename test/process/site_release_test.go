@@ -14,7 +14,7 @@ import (
 func TestSitesSwitchBesideThePreviousRelease(t *testing.T) {
 	long(t)
 	old := releasedPrograms(t, previousRelease)
-	a, b := startSites(t, 3, nil)
+	a, b := startSitesAfter(t, (*cluster).bootstrapWithPreviousRelease, 3, nil)
 	for _, n := range a.Nodes[:2] {
 		n.Kill()
 		n.Executable = filepath.Join(old, "flotilla-node")

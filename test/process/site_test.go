@@ -45,6 +45,13 @@ type pairedSite struct {
 
 // startSites starts two sites that share a CA and a backup key. Without s3, they use directories.
 func startSites(t *testing.T, nodes int, s3 *s3test.Server, flags ...string) (a, b *pairedSite) {
+	return startSitesAfter(t, func(*cluster, *testing.T) {}, nodes, s3, flags...)
+}
+
+// startSitesAfter calls prepare for each site, before it starts the nodes.
+func startSitesAfter(
+	t *testing.T, prepare func(*cluster, *testing.T), nodes int, s3 *s3test.Server, flags ...string,
+) (a, b *pairedSite) {
 	dir := t.TempDir()
 	ca, admin := filepath.Join(dir, "certs"), filepath.Join(dir, "root")
 	start := func(name string) *pairedSite {
@@ -63,6 +70,7 @@ func startSites(t *testing.T, nodes int, s3 *s3test.Server, flags ...string) (a,
 			s.wantCode(0, "cert", "client", "root", "--out", admin, "--certs", ca)
 		}
 		s.Wrapper = append([]string{"env"}, s.env...)
+		prepare(s.cluster, t)
 		s.StartAll()
 		s.wantCode(0, "backup", "init", "--backup", s.backup)
 		id, err := certs.LoadClient(admin, "root")
