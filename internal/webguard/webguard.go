@@ -20,6 +20,9 @@ import (
 	"strings"
 )
 
+// keyspaceLabel follows the name of an etcd keyspace in a host name that selects it.
+const keyspaceLabel = ".keyspace"
+
 var errWebPage = errors.New("web pages may not call this port: call it from your server, without the headers Origin and Sec-Fetch-Site")
 
 // Handler returns h behind Protect and Check.
@@ -55,10 +58,14 @@ func Check(r *http.Request, hosts []string) error {
 	// also covers a container whose port is published on its host's loopback.
 	from, _, _ := net.SplitHostPort(r.RemoteAddr)
 	browser := strings.HasPrefix(r.UserAgent(), "Mozilla/") && r.Header["Accept-Language"] != nil
-	if browser || net.ParseIP(from).IsLoopback() {
-		return fmt.Errorf("without TLS, the host %q could belong to a web page: use localhost, an IP address or the node's --advertise host, and make a proxy send that as Host", r.Host)
+	if !browser && !net.ParseIP(from).IsLoopback() {
+		return nil
 	}
-	return nil
+	safe := "localhost, an IP address or the node's --advertise host"
+	if strings.Contains(strings.ToLower(r.Host), keyspaceLabel) { // those select another keyspace
+		safe = "NAME.keyspace.localhost or NAME.keyspace"
+	}
+	return fmt.Errorf("without TLS, the host %q could belong to a web page: use %s, and make a proxy send that as Host", r.Host, safe)
 }
 
 // isOwnHost reports whether a web page cannot be served from a host.
@@ -68,6 +75,13 @@ func isOwnHost(authority string, hosts []string) bool {
 		host = strings.Trim(authority, "[]")
 	}
 	host = strings.ToLower(strings.TrimSuffix(host, "."))
+	if _, domain, ok := strings.Cut(host+".", keyspaceLabel+"."); ok {
+		// The label is no top-level domain, but an own name without a dot may be one, such as dev.
+		host = strings.TrimSuffix(domain, ".")
+		if host != "" && host != "localhost" && !strings.Contains(host, ".") {
+			return false
+		}
+	}
 	return host == "" || net.ParseIP(host) != nil || host == "localhost" ||
 		slices.ContainsFunc(hosts, func(own string) bool { return strings.EqualFold(own, host) })
 }
