@@ -2,6 +2,7 @@ package cli
 
 import (
 	"os"
+	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -35,11 +36,16 @@ const (
 		LOCK_SESSION LOCK_TOKEN OUTPUT TIMEOUT TOKEN USER`
 	developmentVariables = `
 		BIN BIN_DIR BROWSER CANARY CLUSTER_DIR FAULTCLOCK_FILE QUICK_NODES SEED SEEDS`
+	// targetVariables select a command's cluster, user or backup.
+	targetVariables = `BACKUP BACKUP_KEY CERTS CONTEXT ENDPOINTS TOKEN USER`
 )
 
 var (
 	// testVariable matches the names that are reserved for tests.
 	testVariable = regexp.MustCompile(`^FLOTILLA_(TEST|REQUIRE)_`)
+	// installVariable matches what images and CI jobs commonly set in order to install a program.
+	installVariable = regexp.MustCompile(
+		`^FLOTILLA_(VERSION|RELEASE|TAG|IMAGE\w*|DOWNLOAD_\w+|SHA\d*|CHECKSUM|HOME|[UG]ID)$`)
 	// serviceLink matches what Kubernetes sets in every pod for a service named flotilla or
 	// flotilla-something. FLOTILLA_PORT=7001 is not one of those, but a user's mistake.
 	serviceLink = regexp.MustCompile(
@@ -61,7 +67,8 @@ func UnknownVariables(environ []string) (unknown []UnknownVariable) {
 		upper := strings.ToUpper(strings.TrimPrefix(name, "\ufeff"))
 		setting, ours := strings.CutPrefix(upper, variablePrefix)
 		if !ours || name == upper && slices.Contains(known, setting) ||
-			testVariable.MatchString(name) || serviceLink.MatchString(entry) {
+			testVariable.MatchString(name) || installVariable.MatchString(name) ||
+			serviceLink.MatchString(entry) || isDockerLink(name, environ) {
 			continue
 		}
 		v := UnknownVariable{
@@ -76,19 +83,30 @@ func UnknownVariables(environ []string) (unknown []UnknownVariable) {
 	return unknown
 }
 
+// isDockerLink reports whether a variable describes a linked container. Besides what serviceLink
+// matches, Docker sets ALIAS_NAME=/container/alias, and ALIAS_ENV_X for each of its variables.
+func isDockerLink(name string, environ []string) bool {
+	return slices.ContainsFunc(environ, func(entry string) bool {
+		alias, link, _ := strings.Cut(entry, "_NAME=/")
+		return alias == strings.ToUpper(strings.ReplaceAll(path.Base(link), "-", "_")) &&
+			(name == alias+"_NAME" || strings.HasPrefix(name, alias+"_ENV_"))
+	})
+}
+
 // SupervisorFlag marks the second process of flotilla lock.
 const SupervisorFlag = "supervisor"
 
-// CheckVariables returns an error if an unknown variable resembles a client's setting that is
-// unset, because the command might then use the wrong cluster, user or backup. Other variables may
-// be a script's own, and cause a warning. It does nothing unless the user has run cmd directly.
+// CheckVariables returns an error if an unknown variable resembles one of targetVariables, and
+// neither that nor its flag is set. Other variables may be a script's own, and cause a warning. It
+// does nothing unless the user has run cmd directly.
 func CheckVariables(cmd *cobra.Command) error {
 	if cmd.Name() == cobra.ShellCompRequestCmd || cmd.Flags().Changed(SupervisorFlag) {
 		return nil
 	}
 	for _, v := range UnknownVariables(os.Environ()) {
-		unset := os.Getenv(variablePrefix+v.similar) == ""
-		if unset && slices.Contains(strings.Fields(clientVariables+" CERTS"), v.similar) {
+		flag := strings.ToLower(strings.ReplaceAll(v.similar, "_", "-"))
+		unset := os.Getenv(variablePrefix+v.similar) == "" && !cmd.Flags().Changed(flag)
+		if unset && slices.Contains(strings.Fields(targetVariables), v.similar) {
 			return Usagef("unknown variable %s; %s", v.Name, v.Advice)
 		}
 		cmd.PrintErrf("%s: warning: ignoring the unknown variable %s; %s\n",

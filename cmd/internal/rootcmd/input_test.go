@@ -64,6 +64,8 @@ func TestAMisspelledVariableIsAnErrorAndAnyOtherOneWarning(t *testing.T) {
 		exit       int
 	}{
 		{"FLOTILLA_OF_A_SCRIPT", "ignoring the unknown variable FLOTILLA_OF_A_SCRIPT", cli.ExitOK},
+		{"FLOTILLA_LOCK", "ignoring the unknown variable FLOTILLA_LOCK;", cli.ExitOK},
+		{"FLOTILLA_ENDPOINT", "ignoring the unknown variable FLOTILLA_ENDPOINT;", cli.ExitOK}, // see the flag
 		{"FLOTILLA_TOKNE", "FLOTILLA_TOKNE; did you mean FLOTILLA_TOKEN?", cli.ExitUsage},
 	} {
 		t.Setenv(c.name, "secret")
