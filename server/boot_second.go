@@ -53,7 +53,7 @@ func (s *Server) refuseSecondCluster(ctx context.Context) error {
 	if path := s.cfg.InitRecord; path != "" {
 		was, err := os.ReadFile(path)
 		if err == nil {
-			return fmt.Errorf("--init would create a second cluster, because %s says that this node was %s: %s", path, strings.TrimSpace(string(was)), secondClusterRemedy)
+			return fmt.Errorf("--init would create a second cluster, because %s says that this node was %s: %s, or delete that file", path, strings.TrimSpace(string(was)), secondClusterRemedy)
 		} else if !errors.Is(err, fs.ErrNotExist) {
 			return fmt.Errorf("--init-record: %w", err)
 		}

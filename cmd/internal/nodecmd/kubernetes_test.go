@@ -182,6 +182,18 @@ func TestAutoInitRejectsContradictoryFlags(t *testing.T) {
 	}
 }
 
+// The error about a second cluster recommends --force-init, and all nodes share their flags.
+func TestForceInitWithAutoInitAppliesOnlyToTheFirstNode(t *testing.T) {
+	t.Parallel()
+	const shared = "--data d --auto-init --force-init --join 127.0.0.1:1,127.0.0.1:2 --listen "
+	for own, first := range map[string]bool{"127.0.0.1:1": true, "127.0.0.1:2": false} {
+		c, err := parseStart(strings.Fields(shared + own)...)
+		if err != nil || c.Init != first || !c.ForceInit {
+			t.Errorf("%s: Init %v, ForceInit %v: %v", own, c.Init, c.ForceInit, err)
+		}
+	}
+}
+
 // startablePods returns processes with the manifest's command line, moved to loopback.
 func startablePods(t *testing.T) (*cluster, podContainer) {
 	t.Helper()
