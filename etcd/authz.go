@@ -124,10 +124,13 @@ func (s *Server) authorize(
 	if err != nil {
 		return ctx, nil, err
 	}
+	perms := caller.Permissions()
+	if perms.Unknown() {
+		perms = awaitPermissions(ctx, caller)
+	}
 	if caller == nil || caller.Anonymous() { // only the keyspace's own users and roles apply
 		return context.WithValue(ctx, keyspaceKey{}, s.selectKeyspace(ctx, nil)), caller, nil
 	}
-	perms := caller.Permissions()
 	if perms.Unknown() {
 		return ctx, nil, status.Error(codes.Unavailable, "etcdserver: the node has just started and has not loaded the access list yet")
 	}
@@ -150,6 +153,22 @@ func (s *Server) authorize(
 		s.cfg.Auth.Refused(ctx, perms.Name(), method, "permission denied in keyspace "+name)
 	}
 	return ctx, caller, err
+}
+
+// awaitPermissions lets a node that has just started receive the access list, because etcd's
+// clients do not retry a refused write. A node of an open cluster has no saved list to start with.
+func awaitPermissions(ctx context.Context, caller *access.Caller) *access.Set {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	check := func() {
+		if !caller.Permissions().Unknown() {
+			cancel()
+		}
+	}
+	defer caller.Watch(check)()
+	check()
+	<-ctx.Done()
+	return caller.Permissions()
 }
 
 // keyspaceUserKey marks the context of a call that admitKeyspaceUser has admitted.
@@ -183,8 +202,11 @@ func (s *Server) admitKeyspaceUser(ctx context.Context, caller *access.Caller) e
 }
 
 func permits(perms *access.Set, name string, need access.Permissions) bool {
-	if need == clusterAdmin {
+	switch need {
+	case clusterAdmin:
 		return perms.Global()&access.Admin != 0
+	case access.Metrics:
+		return perms.AllMetrics() || perms.Keyspace(name)&access.Read != 0
 	}
 	return perms.Keyspace(name)&need == need
 }

@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/flotilla-kv/flotilla/internal/access"
 	"github.com/flotilla-kv/flotilla/internal/certs"
@@ -76,5 +79,31 @@ func TestAStreamOfANamelessCertificateEndsWithTheOpenCluster(t *testing.T) {
 		if !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) {
 			t.Errorf("after %s: %v", name, err)
 		}
+	}
+}
+
+// An open cluster has no list that a node could save, so this follows each of its restarts.
+func TestACallWaitsForTheAccessList(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		user string
+		list *metapb.AccessList
+		want codes.Code
+	}{
+		{"ann", &metapb.AccessList{}, codes.OK}, {certs.Unnamed, &metapb.AccessList{}, codes.OK},
+		{"ann", access.First(), codes.PermissionDenied}, {"ann", nil, codes.Unavailable},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var guard access.Guard
+			go func() {
+				if synctest.Wait(); c.list != nil {
+					guard.Install(c.list)
+				}
+			}()
+			server := New(Config{Auth: oneCaller{caller: guard.Caller(c.user, nil, nil)}})
+			if _, _, err := server.authorize(t.Context(), "", clusterAdmin); status.Code(err) != c.want {
+				t.Errorf("%q with the list %v: %v, want %v", c.user, c.list, err, c.want)
+			}
+		})
 	}
 }

@@ -40,7 +40,7 @@ type LocalMetrics struct {
 
 // serveMetrics serves /metrics for the caller's keyspace.
 func (s *Server) serveMetrics(w http.ResponseWriter, r *http.Request) {
-	ctx, _, err := s.authorize(httpCallContext(r.Context(), r), r.URL.Path, access.Read)
+	ctx, _, err := s.authorize(httpCallContext(r.Context(), r), r.URL.Path, access.Metrics)
 	if err != nil {
 		http.Error(w, status.Convert(err).Message(), runtime.HTTPStatusFromCode(status.Code(err)))
 		return
