@@ -123,7 +123,7 @@ func (p *demo) run(ctx context.Context, endpoints []string) error {
 	return nil
 }
 
-// plan stores the jobs in the cluster, and returns the version at which they were written.
+// plan stores the jobs in the cluster, and returns a position from before their first runs.
 func (p *demo) plan(ctx context.Context, s *Scheduler, names []string) (client.Position, error) {
 	var noRuns client.Position
 	for _, err := range s.c.Scan(ctx, s.key("run", ""), s.key("run", "\xff"),

@@ -74,7 +74,7 @@ class Unavailable(Error):
 
 
 class ReadOnly(Unavailable):
-    """A disk or a quota is full, or the cluster's mode allows no writes."""
+    """A disk or a quota is full, a prefix is being restored, or the cluster allows no writes."""
 
     code = "READ_ONLY"
 

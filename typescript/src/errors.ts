@@ -69,7 +69,7 @@ export class Unavailable extends FlotillaError {
 }
 
 /**
- * A disk is nearly full, a prefix has reached its quota, or the cluster's mode allows no writes.
+ * A disk or a quota is full, a prefix is being restored, or the cluster allows no writes.
  */
 export class ReadOnly extends Unavailable {
   override name = "ReadOnly";
