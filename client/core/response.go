@@ -48,6 +48,9 @@ func (c *Core) rangeAnswered(
 	if e := l.entry; e != nil && e.outage != nil && c.showsLeader(now, r) {
 		e.outage = nil
 	}
+	if l.req.Verb == kv.VerbScan && r.ReadRefusedByRestore() && l.op.call.forWatch {
+		r = &kv.Response{ID: r.ID} // only the leader refuses it, and a closed span serves watches
+	}
 	switch r.Code {
 	case kv.CodeOK, kv.CodeNotFound, kv.CodeConflict:
 		if current || l.req.Flags&kv.FlagAnyCopy == 0 { // or a follower may have served it

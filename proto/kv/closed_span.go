@@ -9,6 +9,12 @@ const FlagSpan = FlagDelete
 // MaxClosedPrefix limits the internal prefix of a closed span, in bytes.
 const MaxClosedPrefix = 4 << 10
 
+// ReadRefusedByRestore reports whether a closed span has refused a get or scan of user keys. The
+// mode refuses those for good, or with CodeUnavailable.
+func (r *Response) ReadRefusedByRestore() bool {
+	return r.RefusedByMode() && r.RetryAfterMillis != RetryNever
+}
+
 // RestoreEpoch returns the epoch of the closed span into which an ingest writes, or 0.
 func (r *Request) RestoreEpoch() uint64 {
 	if r.Verb != VerbIngest {

@@ -286,3 +286,52 @@ func TestARecoveryServesNoClientBeforeItsWriteBack(t *testing.T) {
 		c.put("reopened", "missed")
 	})
 }
+
+// interruptRestore leaves the prefix a/ closed, and returns the function that finishes its restore.
+func (b backedUp) interruptRestore(then uint64) (finish func()) {
+	b.backUp()
+	o := restore.Options{
+		Scope: restore.Scope{Prefix: "a/"}, Replace: true, At: hlc.Timestamp(then), AtText: fmt.Sprint(then),
+	}
+	b.wantText(fmt.Sprint(b.restoreUntil(o, isLoading)), "run the same command again")
+	return func() { b.restore("--prefix a/ --replace --at", then) }
+}
+
+func TestAWatchOutlastsTheRestoreOfItsPrefix(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1).withBackup()
+		then := c.put("then", "a/1", "a/2")
+		later := c.put("later", "a/1", "a/2")
+		ctx, cancel := context.WithTimeout(w.t.Context(), 2*time.Minute)
+		defer cancel()
+		seen := make(chan string, 3)
+		watch := func(options ...client.WatchOption) {
+			got := ""
+			for b, err := range c.Client().Watch(ctx, []byte("a/"), []byte("a0"), options...) {
+				if err != nil {
+					got += err.Error()
+				}
+				for _, e := range b.Events {
+					got += string(e.Value)
+				}
+				if got == "thenthen" {
+					break
+				}
+			}
+			seen <- got
+		}
+		go watch(client.AfterVersion(client.Version(later)))
+		finish := c.interruptRestore(then)
+		go watch()
+		time.Sleep(time.Second)
+		c.run("ranges", "split", "--at", "a/2")
+		c.Nodes[0].Kill()
+		c.Nodes[0].Restart()
+		go watch(client.AfterVersion(client.Version(later)))
+		time.Sleep(10 * time.Second)
+		finish()
+		for range cap(seen) {
+			w.wantText(<-seen, "thenthen")
+		}
+	})
+}
