@@ -67,8 +67,9 @@ const (
 	// The last ticket thus tells the kind of a queue. The first releases counted both from 1.
 	firstTerm = 1e11
 
-	// fullRetryDelay is the pause before a waiter tries again to leave a queue in a full prefix.
-	fullRetryDelay = 500 * time.Millisecond
+	// refusedRetryDelay is the pause before a waiter tries again to leave a queue whose prefix is
+	// full, read-only or being restored.
+	refusedRetryDelay = 500 * time.Millisecond
 )
 
 func newWaitQueue(c *client.Client, name []byte, perMilli int64) *waitQueue {
@@ -429,14 +430,14 @@ func (p *waiter) giveUp() {
 			for again := !cleaned; again; {
 				p.err = p.queue.txn(ctx, p.remove)
 				p.noteRemoval(p.err)
-				full := p.taken == 0 && errors.Is(p.err, client.ErrReadOnly)
-				if full {
+				refused := errors.Is(p.err, client.ErrReadOnly)
+				if refused {
 					select {
-					case <-time.After(fullRetryDelay): //lint:allow clock backoff
+					case <-time.After(refusedRetryDelay): //lint:allow clock backoff
 					case <-ctx.Done():
 					}
 				}
-				again = (full || errors.Is(p.err, client.ErrUnknownOutcome)) && ctx.Err() == nil
+				again = (refused || errors.Is(p.err, client.ErrUnknownOutcome)) && ctx.Err() == nil
 			}
 			if p.err == nil {
 				friend.Of(p.session).DeleteOnEnd(p.key, false)

@@ -335,3 +335,26 @@ func TestAWatchOutlastsTheRestoreOfItsPrefix(t *testing.T) {
 		}
 	})
 }
+
+func TestALockThatIsReleasedDuringARestoreBecomesFree(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c, ctx := w.cluster("a", 1).withBackup(), w.t.Context()
+		session, err := c.Client().NewSession(ctx, time.Minute)
+		w.must(err)
+		mutex := recipes.NewMutex(c.Client(), []byte("a/lock"))
+		held, err := mutex.Lock(ctx, session)
+		w.must(err)
+		waiting, stopWaiting := context.WithCancel(ctx)
+		go func() { _, _ = mutex.Lock(waiting, session) }() // it is cancelled
+		time.Sleep(time.Second)
+		finish := c.interruptRestore(c.put("then", "a/1"))
+		stopWaiting()
+		short, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		w.wantText(fmt.Sprint(held.Unlock(short)), "still being released")
+		finish()
+		time.Sleep(time.Second)
+		_, err = mutex.TryLock(ctx, session)
+		w.must(err)
+	})
+}
