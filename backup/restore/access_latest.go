@@ -38,14 +38,15 @@ func (r *run) chooseAccess(ctx context.Context, b *format.Backup, plans []keyspa
 	c, wanted := r.contents, map[string]*keyspaceConfig{}
 	for _, p := range plans {
 		live := p.current
-		if r.sameCluster && r.o.As != "" && !live.auth.Enabled {
+		hasSource := r.sameCluster || r.hasCopiedUsers(b)
+		if hasSource && r.o.As != "" && !live.auth.Enabled {
 			var err error
 			if live, _, err = r.cluster.readConfig(ctx, kv.KeyspaceHead(r.o.Keyspace)); err != nil {
 				return fmt.Errorf("read the users of keyspace %s: %w; --roll-back-access takes those of the restored moment", r.o.Keyspace, err)
 			}
 		}
 		switch {
-		case p.current.auth.Enabled, r.sameCluster && !p.remove && !live.lostUsers(p.next):
+		case live.auth.Enabled, r.sameCluster && !p.remove && !live.lostUsers(p.next):
 			p.next.auth = live.auth
 		case !p.remove:
 			wanted[string(kv.KeyspaceHead(p.source))] = p.next
@@ -59,7 +60,9 @@ func (r *run) chooseAccess(ctx context.Context, b *format.Backup, plans []keyspa
 		return nil
 	}
 	own, err := r.cluster.first(ctx, format.KeySpan([]byte(meta.AccessKey)))
-	r.keepsUsers = own.Timestamp > c.accessVersion
+	if r.keepsUsers = own.Timestamp > c.accessVersion; r.keepsUsers {
+		r.result.changef("keep the cluster's users, which were written after the backup's")
+	}
 	return err
 }
 

@@ -79,8 +79,11 @@ func TestARestoreNeverReopensAccess(t *testing.T) {
 		b.wantGrant("granted/", true)
 		b.wantUsers(latest...)
 		b.run("access", "revoke", "bob", "read", "granted/")
-		b.restore("--replace")
+		w.wantText(b.restore("--replace"), "keep the cluster's users")
 		b.wantGrant("granted/", false)
+		b.setUsers("revoked", "successor")
+		b.restore("--keyspace revoked --as copy")
+		b.wantUsers("copy: successor")
 
 		w.step("copies")
 		a.restore("--keyspace revoked --as copy --at", then)

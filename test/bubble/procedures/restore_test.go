@@ -358,3 +358,18 @@ func TestALockThatIsReleasedDuringARestoreBecomesFree(t *testing.T) {
 		w.must(err)
 	})
 }
+
+func TestARestoreSaysThatTheClusterStaysOffline(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1).withBackup()
+		c.put("saved", "a/1")
+		c.backUp()
+		w.wantText(fmt.Sprint(c.restoreUntil(restore.Options{Replace: true}, isLoading)), "run the same command again")
+		c.restore("--abandon")
+		w.wantText(c.restore("--replace --skip-backup-check"), "stays offline", "flotilla mode read-write")
+		c.run("mode", "read-write")
+		if out := c.restore("--replace --skip-backup-check"); strings.Contains(out, "stays") {
+			w.t.Errorf("the restore of an open cluster printed:\n%s", out)
+		}
+	})
+}
