@@ -67,7 +67,8 @@ const (
 	Code_UNAVAILABLE Code = 13
 	// 504, UNKNOWN. The write may or may not be applied. Send it again if it has a request ID.
 	Code_OUTCOME_UNKNOWN Code = 14
-	// 507, RESOURCE_EXHAUSTED. A disk or a quota is full, or the cluster's mode allows no writes.
+	// 507, RESOURCE_EXHAUSTED. A disk or a quota is full, or the cluster's mode allows no writes. While
+	// a prefix is being restored, its reads fail so too.
 	Code_READ_ONLY Code = 15
 	// 500, INTERNAL. A bug in Flotilla.
 	Code_INTERNAL Code = 16

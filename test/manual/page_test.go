@@ -74,6 +74,7 @@ var (
 	// varying matches the parts of the output that differ between runs.
 	varying = regexp.MustCompile(strings.Join([]string{
 		`"(cluster_id|raft_term)":"\d+"`,
+		`\b[0-9a-f]{16}-[0-9a-f]{16}\b`, // a position
 		version.String(),
 		`\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)?`, // a time
 		`revision \d{14,16}\b`,

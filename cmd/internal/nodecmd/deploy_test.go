@@ -86,7 +86,7 @@ func TestNoPackageReplacesSettingsOrOffersTo(t *testing.T) {
 
 func TestInstallationChecksCountTheNodes(t *testing.T) {
 	t.Parallel()
-	const check = "flotilla health --wait 60s --endpoints 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001\nsed"
+	const check = "flotilla health --wait 60s --endpoints 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001\n"
 	if !strings.Contains(string(deployFile(t, "../docs/operate/operations.md")), check) {
 		t.Error("the manual's final check does not list all three nodes")
 	}
