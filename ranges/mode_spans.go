@@ -89,9 +89,9 @@ func (all closedSpans) with(added *metapb.ClosedSpan) (next closedSpans) {
 			added.After = min(added.After, old.After)
 		case replaces(old, added), !isClosed(old) && old.Epoch == added.Epoch &&
 			bytes.Equal(old.Prefix, added.Prefix):
-			after := min(added.After, old.After)
+			after, before := min(added.After, old.After), max(added.Before, old.Before)
 			added = proto.CloneOf(old)
-			added.After = after
+			added.After, added.Before = after, before
 		default:
 			next = append(next, old)
 		}

@@ -269,6 +269,7 @@ func TestUnitingClosedSpans(t *testing.T) {
 		"superseded":          {span("m/1", 10, 0), span("m/", 30, 40), false, true},
 		"a part is abandoned": {span("m/", 10, 0), span("m/1", 30, 30), true, false},
 		"a neighbor":          {span("m/", 10, 0), span("m0", 30, 40), true, false},
+		"both combined":       {span("m/", 0, 10), span("m/", 0, 20), false, true},
 	} {
 		for _, all := range []closedSpans{closedSpans{c.a}.with(c.b), closedSpans{c.b}.with(c.a)} {
 			if all.closedAt(key("m/1"), nil) != nil != c.closed || all.hide(key("m/1"), nil, 11) != c.hidden {
