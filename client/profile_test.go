@@ -26,7 +26,8 @@ func TestOpenProfileFindsTheCluster(t *testing.T) {
 	}
 	t.Chdir(below)
 	for _, name := range []string{"FLOTILLA_ENDPOINTS", "FLOTILLA_CONTEXT", "FLOTILLA_CERTS", "FLOTILLA_TOKEN"} {
-		t.Setenv(name, "")
+		t.Setenv(name, "") // restores it later
+		_ = os.Unsetenv(name)
 	}
 	c, err := client.OpenProfile(t.Context())
 	if err != nil {

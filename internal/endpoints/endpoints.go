@@ -124,7 +124,29 @@ func resolve(f Flags, node localNode) (Target, error) {
 	if t.atDefault && cmp.Or(f.Certs, os.Getenv(CertsVariable), os.Getenv(TokenVariable)) != "" {
 		t.Endpoints = []string{Default}
 	}
+	if f.Context == "" && f.Certs == "" && t.hasStoredCredentials() {
+		if err := cmp.Or(RefuseEmpty(TokenVariable), RefuseEmpty(UserVariable)); err != nil {
+			return Target{}, err
+		}
+	}
 	return t, nil
+}
+
+// hasStoredCredentials reports whether the credentials come from a file, not the environment.
+func (t Target) hasStoredCredentials() bool {
+	if t.Token != "" {
+		return t.Token != os.Getenv(TokenVariable)
+	}
+	return t.Certs != "" && t.Certs != os.Getenv(CertsVariable)
+}
+
+// RefuseEmpty returns an error if a variable is set but empty, as after FLOTILLA_CONTEXT=$UNSET.
+// Taking it as unset would select another cluster, user or backup than the intended one.
+func RefuseEmpty(variable string) error {
+	if value, set := os.LookupEnv(variable); set && value == "" {
+		return usagef("%s is empty: give it a value, or unset it", variable)
+	}
+	return nil
 }
 
 // find returns the target of the first source that is set.
@@ -138,8 +160,11 @@ func find(f Flags, node localNode) (Target, error) {
 		return namedContext(f.Context, FromNamedContext, "--context "+f.Context)
 	case os.Getenv(Variable) != "":
 		return Target{Endpoints: split(os.Getenv(Variable)), Source: Variable}, nil
-	case os.Getenv(ContextVariable) != "":
-		name := os.Getenv(ContextVariable)
+	}
+	if err := cmp.Or(RefuseEmpty(Variable), RefuseEmpty(ContextVariable)); err != nil {
+		return Target{}, err
+	}
+	if name := os.Getenv(ContextVariable); name != "" {
 		return namedContext(name, FromNamedContext, ContextVariable+"="+name)
 	}
 	if t, found, err := profile(); found || err != nil {

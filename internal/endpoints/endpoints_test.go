@@ -21,7 +21,8 @@ func newMachine(t *testing.T) machine {
 	t.Chdir(filepath.Join(m.root, "project", "below"))
 	t.Setenv("XDG_CONFIG_HOME", m.root)
 	for _, name := range []string{Variable, ContextVariable, CertsVariable, UserVariable, TokenVariable} {
-		t.Setenv(name, "")
+		t.Setenv(name, "") // restores it later
+		_ = os.Unsetenv(name)
 	}
 	return m
 }
@@ -63,6 +64,7 @@ func (m machine) wantError(f Flags, words string) {
 // Each step adds a source that overrides all earlier ones, and inherits none of their credentials.
 func TestPrecedence(t *testing.T) {
 	m := newMachine(t)
+	t.Setenv(CertsVariable, "") // listed endpoints then borrow no certificate
 	m.want(Flags{}, Default)
 	m.write("node.env", "FLOTILLA_LISTEN=node:1\n")
 	m.write("certs/ca.crt", "")
@@ -103,6 +105,22 @@ func TestCredentialsOverrideTheContext(t *testing.T) {
 	m.want(Flags{Certs: "/flag"}, "a:1 /flag")
 	m.want(Flags{Context: "b"}, "b:1 /b bob")
 	m.want(Flags{Context: "c"}, "c:1 other")
+}
+
+func TestAnEmptyVariableSelectsNoOtherClusterOrUser(t *testing.T) {
+	for _, name := range []string{Variable, ContextVariable, TokenVariable, UserVariable} {
+		m := newMachine(t)
+		m.write("flotilla/contexts/a.json", `{"endpoints": ["a:1"], "certs": "/a", "user": "root"}`)
+		m.write("flotilla/current-context", "a")
+		t.Setenv(name, "")
+		m.wantError(Flags{}, name+" is empty")
+		// Nothing takes its place here.
+		m.want(Flags{Context: "a"}, "a:1 /a root")
+		m.want(Flags{Endpoints: "f:1"}, "f:1")
+		t.Setenv(Variable, "e:1")
+		t.Setenv(CertsVariable, "/env")
+		m.want(Flags{}, "e:1 /env")
+	}
 }
 
 // Falling back to the next source could send a command to the wrong cluster.
@@ -153,7 +171,8 @@ func TestListedEndpointsKeepThePackagedCertificates(t *testing.T) {
 	m.write("node.env", "FLOTILLA_LISTEN=node:1\n")
 	m.write("certs/ca.crt", "")
 	t.Setenv(Variable, "e:1,e:2")
-	m.want(Flags{}, "e:1,e:2") // FLOTILLA_CERTS is empty
+	t.Setenv(CertsVariable, "")
+	m.want(Flags{}, "e:1,e:2")
 	if err := os.Unsetenv(CertsVariable); err != nil {
 		t.Fatal(err)
 	}

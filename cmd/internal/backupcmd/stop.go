@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/endpoints"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops/record"
 )
@@ -33,6 +34,9 @@ func stopCommand(a *cli.App) *cobra.Command {
   flotilla backup stop --backup s3://acme/old`,
 		Args: cli.ExactArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := endpoints.RefuseEmpty("FLOTILLA_BACKUP"); err != nil && where.Location() == "" {
+				return err
+			}
 			return a.WithClient(cmd.Context(), func(ctx context.Context, c *client.Client) error {
 				return stopBackup(ctx, a, record.New(c), &where)
 			})

@@ -20,6 +20,9 @@ func AllowEmpty(flags *pflag.FlagSet, name string) {
 	_ = flags.SetAnnotation(name, mayBeEmpty, []string{"true"}) // the caller has just added the flag
 }
 
+// MayBeEmpty reports whether AllowEmpty has exempted a flag.
+func MayBeEmpty(f *pflag.Flag) bool { return f.Annotations[mayBeEmpty] != nil }
+
 // SuggestForEmpty sets what RefuseEmpty offers for a flag, instead of omitting it.
 func SuggestForEmpty(flags *pflag.FlagSet, name, remedy string) {
 	_ = flags.SetAnnotation(name, emptyRemedy, []string{remedy}) // as in AllowEmpty
@@ -45,7 +48,7 @@ func RefuseEmpty(cmd *cobra.Command, words, args []string) error {
 				return Usagef("--%s has no value, because %s follows it: give it one, or write --%[1]s=%[2]s if that is the value", f.Name, value)
 			}
 		}
-		if value == "" && f.Annotations[mayBeEmpty] == nil {
+		if value == "" && !MayBeEmpty(f) {
 			remedy := cmp.Or(strings.Join(f.Annotations[emptyRemedy], ""), "omit the flag")
 			return Usagef("--%s is empty: give it a value, or %s", f.Name, remedy)
 		}

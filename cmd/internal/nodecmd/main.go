@@ -53,7 +53,7 @@ func run(args []string) int {
 	// The first signal starts a graceful stop and restores the default handler, so a second signal
 	// kills the process.
 	defer context.AfterFunc(ctx, stop)()
-	root := command()
+	root := command(args...)
 	complete.Install(root, nil, args)
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
@@ -87,7 +87,8 @@ type usageError struct{ error }
 // Command returns the root of the command tree, for generating documentation.
 func Command() *cobra.Command { return command() }
 
-func command() *cobra.Command {
+// command returns the command tree that runs the command line words.
+func command(words ...string) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "flotilla-node",
 		Short: "Run a node of a Flotilla cluster",
@@ -108,7 +109,10 @@ func command() *cobra.Command {
 		},
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+	root.PersistentPreRunE = func(cmd *cobra.Command, args []string) error {
+		if err := cli.RefuseEmpty(cmd, words, args); err != nil {
+			return err
+		}
 		if cmd.Name() == "start" { // which rejects all unknown variables
 			return nil
 		}

@@ -24,7 +24,8 @@ func isolate(t *testing.T) string {
 	t.Chdir(dir)
 	t.Setenv("XDG_CONFIG_HOME", dir)
 	for _, name := range []string{"ENDPOINTS", "CONTEXT", "CERTS", "USER", "TOKEN"} {
-		t.Setenv("FLOTILLA_"+name, "")
+		t.Setenv("FLOTILLA_"+name, "") // restores it later
+		_ = os.Unsetenv("FLOTILLA_" + name)
 	}
 	return filepath.Join(dir, "flotilla")
 }
@@ -52,7 +53,7 @@ func TestContexts(t *testing.T) {
 	want(cli.ExitUsage, "context add x --endpoints db1", "host:port")
 	t.Setenv("FLOTILLA_TOKEN", "flotilla-user-"+secret)
 	want(0, "context add prod --endpoints "+s.endpoints, "credentials: token")
-	t.Setenv("FLOTILLA_TOKEN", "")
+	_ = os.Unsetenv("FLOTILLA_TOKEN")
 	want(0, "context ls -o json", `"has_token":true`)
 	want(0, "__complete --context p", "prod\n")
 	want(0, "context use prod", "OK")

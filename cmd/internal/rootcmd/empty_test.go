@@ -92,3 +92,9 @@ func TestImportAcceptsScansWithVersionsOfEitherType(t *testing.T) {
 		t.Errorf("imported %q", out)
 	}
 }
+
+func TestAnEmptyVariableStopsNoBackup(t *testing.T) {
+	s, _ := newShell(t)
+	t.Setenv("FLOTILLA_BACKUP", "")
+	s.want(cli.ExitUsage, "", "backup", "stop")
+}
