@@ -21,12 +21,26 @@ func refuseMissing(body []byte, request proto.Message) error {
 		value, named := bytes.CutPrefix(bytes.TrimLeft(rest, space), []byte(":"))
 		switch body = bytes.TrimLeft(value, space); {
 		case !named:
-		case bytes.HasPrefix(body, []byte("null")):
+		case bytes.HasPrefix(body, []byte("null")) && !mayBeNull(string(field), request):
 			return invalidf("the field %q is null: give it a value, or omit it", field)
 		case bytes.HasPrefix(body, []byte(`""`)) && needsValue(string(field), request):
 			return invalidf("the field %q is empty: give it a value, or omit it", field)
 		}
 	}
+}
+
+// mayBeNull reports whether a field only selects or pages what is read, so that null means no more
+// than the empty value does. Generated clients send it for such fields.
+func mayBeNull(field string, request proto.Message) bool {
+	switch field {
+	case "start", "end", "prefix":
+		_, deletes := request.(*apipb.DeleteRangeRequest)
+		return !deletes
+	case "span", "spans", "keys", "limit", "reverse", "keys_only", "keysOnly", "cursor", "name",
+		"max_bytes", "maxBytes", "max_read_bytes", "maxReadBytes", "retry_token", "retryToken":
+		return true
+	}
+	return false
 }
 
 // needsValue reports whether a request would be less safe than intended with an empty field.

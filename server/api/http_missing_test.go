@@ -94,3 +94,23 @@ func TestAFieldWithoutAValueIsNotTakenAsOmitted(t *testing.T) {
 	wantError(t, watch, decodeBoth(t, watch, &apipb.WatchRequest{}), `"after" is null`)
 	wantError(t, "no cluster", (&call{}).noteOrigin([]string{""}), "or omit it")
 }
+
+// Generated clients send null for what their caller has not set, as for the first page's cursor.
+func TestNullIsAcceptedWhereNothingDependsOnIt(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		request    proto.Message
+		body, want string
+	}{
+		{&apipb.ReadRequest{}, `{"keys":["abcd"],"spans":null,"limit":null,"keysOnly":null,"cursor":null}`, ""},
+		{&apipb.ReadRequest{}, `{"keys":null,"spans":[{"prefix":"log/","start":null,"end":null}]}`, ""},
+		{&apipb.ReadRequest{}, `{"keys":["abcd"],"cursor":null,"snapshot":null}`, `"snapshot" is null`},
+		{&apipb.WatchRequest{}, `{"span":null,"after":"0"}`, ""},
+		{&apipb.CommitRequest{}, `{"retry_token":null}`, ""},
+		{&apipb.CreateSessionRequest{}, `{"ttl_ms":1000,"name":null}`, ""},
+		{&apipb.DeleteRangeRequest{}, `{"span":null,"all":true}`, ""},
+		{&apipb.DeleteRangeRequest{}, `{"span":{"prefix":null,"start":"1234"},"to_end":true}`, `"prefix" is null`},
+	} {
+		wantError(t, c.body, decodeBoth(t, c.body, c.request), c.want)
+	}
+}
