@@ -22,22 +22,24 @@ type Contents struct {
 	Keys      []*mvccpb.KeyValue // in revision order
 	Leases    map[int64]int64    // TTL in seconds, by lease ID
 	Auth      rbac.State
+	FromEtcd  bool // etcd has written the file, and not this package
 }
 
 const (
-	bucketKey    = "key"
-	bucketMeta   = "meta"
-	bucketLease  = "lease"
-	bucketAuth   = "auth"
-	bucketUsers  = "authUsers"
-	bucketRoles  = "authRoles"
-	authEnabled  = "authEnabled"
-	authRevision = "authRevision"
-	compactedAt  = "finishedCompactRev"
-	compactsAt   = "scheduledCompactRev"
-	revisionLen  = 17 // main revision, '_', sub revision
-	tombstone    = 't'
-	fileMode     = 0o600
+	bucketKey     = "key"
+	bucketMeta    = "meta"
+	bucketLease   = "lease"
+	bucketMembers = "members"
+	bucketAuth    = "auth"
+	bucketUsers   = "authUsers"
+	bucketRoles   = "authRoles"
+	authEnabled   = "authEnabled"
+	authRevision  = "authRevision"
+	compactedAt   = "finishedCompactRev"
+	compactsAt    = "scheduledCompactRev"
+	revisionLen   = 17 // main revision, '_', sub revision
+	tombstone     = 't'
+	fileMode      = 0o600
 )
 
 func revisionKey(main int64, sub uint64) []byte {

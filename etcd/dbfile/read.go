@@ -174,7 +174,7 @@ func (c *Contents) read(tx *bbolt.Tx, visit VisitFunc) error {
 			c.Revision = max(c.Revision, int64(binary.BigEndian.Uint64(at)))
 		}
 	}
-	c.Compacted = c.Revision
+	c.Compacted, c.FromEtcd = c.Revision, tx.Bucket([]byte(bucketMembers)) != nil
 	if err := readAuth(tx, &c.Auth); err != nil {
 		return fmt.Errorf("%w (%w)", ErrDamaged, err)
 	}

@@ -98,6 +98,8 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 	o := keyspaces.Options{KeepSettings: true, Timeout: max(a.Timeout, keyspaces.DefaultTimeout)}
 	if f.stopped {
 		o.Revision, o.EndsWithDeletion = max(contents.Revision, 1), contents.EndsWithDeletion
+	} else if contents.FromEtcd {
+		o.ShortRevisions = true // etcd never continues at the clock in microseconds
 	} else if o.ShortRevisions, err = hasShortRevisions(ctx, c, name, o.Timeout); err != nil {
 		return err
 	}
@@ -122,8 +124,8 @@ func (f *importFlags) run(ctx context.Context, a *cli.App, name, path string) er
 }
 
 // hasShortRevisions reports whether clients have written to a keyspace, and only at short
-// revisions. An import then continues that history, on which its backups rely. A snapshot does not
-// show whether any other history has used microseconds since.
+// revisions. An import then continues that history, on which its backups rely. A keyspace's export
+// does not show whether that keyspace has used microseconds since.
 func hasShortRevisions(
 	ctx context.Context, c *client.Client, name string, timeout time.Duration,
 ) (bool, error) {

@@ -1,10 +1,12 @@
 package procedures
 
 import (
+	"errors"
 	"fmt"
 	"path/filepath"
 	"testing"
 
+	"go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/flotilla-kv/flotilla/etcd/keyspace"
@@ -79,6 +81,32 @@ func TestRevisionsRiseAfterLostHistoryAndStayShortWhereTheyCan(t *testing.T) {
 				seen[name] = got
 			}
 			next.wantCompacted("plain", seen["long"])
+		}
+	})
+}
+
+// etcd's own history has no revisions in microseconds, but that of an exported keyspace may.
+func TestAnImportFromEtcdHasShortRevisions(t *testing.T) {
+	at(t, 0, func(w *world) {
+		dir := w.t.TempDir() // a node needs a real disk to write a snapshot
+		a := w.cluster("a", 1, func(c *server.Config) { c.Data, c.Machine.Disk = dir+"/d", nil })
+		snapshot := filepath.Join(dir, "night.db")
+		a.putIn("source")
+		a.run("etcd", "export", "source", snapshot)
+		seen := a.putIn("source")
+		a.run("etcd", "import", "exported", snapshot)
+		db, err := bbolt.Open(snapshot, 0o600, nil)
+		w.must(err)
+		w.must(errors.Join(db.Update(func(tx *bbolt.Tx) error {
+			_, err := tx.CreateBucket([]byte("members"))
+			return err
+		}), db.Close()))
+		a.run("etcd", "import", "etcd", snapshot, "--skip-hash-check")
+		for name, want := range map[string]bool{"exported": false, "etcd": true} {
+			a.wantCompacted(name, seen)
+			if got := a.putIn(name); (got <= keyspace.MaxShortRevision) != want {
+				t.Errorf("keyspace %s continues at revision %d", name, got)
+			}
 		}
 	})
 }
