@@ -30,6 +30,7 @@ from ._batch import BatchAttempt, Batcher, Part, Queue, Step
 from ._call import Route, pause_after
 from ._runtime import Lane, log
 from ._types import Json
+from ._write_order import Repeat
 
 T = TypeVar("T")
 
@@ -55,6 +56,8 @@ _STUCK_SECONDS = 0.1
 _QUICK_RETRIES = 3
 # An overdue batch stays open for about as long as an overdue attempt of a plain call.
 _LATE_ANSWERS = 4
+# How long a cancelled write is remembered. Only a stuck node or proxy delays a request for longer.
+_CANCELLED_SECONDS = 3.0
 
 
 def per_loop(route: Route) -> Callable[[], Batcher]:
@@ -210,6 +213,16 @@ class AsyncioBatcher(Batcher):
 
     def has_spare_slot(self) -> bool:
         return self._spare.available()
+
+    def note_interrupted(self, key: str, repeat: Repeat, cause: BaseException) -> None:
+        def forget() -> None:
+            repeats.discard(repeat)
+            if not repeats and self.cancelled.get(key) is repeats:
+                del self.cancelled[key]
+
+        if isinstance(cause, asyncio.CancelledError):
+            (repeats := self.cancelled.setdefault(key, set())).add(repeat)
+            self.loop.call_later(_CANCELLED_SECONDS, forget)
 
     def suspend(self) -> tuple[Awaitable[object], Callable[[], None]]:
         woken = self.loop.create_future()

@@ -30,7 +30,7 @@ from ._errors import Conflict, Error, InvalidArgument, from_json
 from ._runtime import Lane, log
 from ._signals import from_handler
 from ._types import Json
-from ._write_order import WriteOrder
+from ._write_order import Repeat, WriteOrder
 
 _MAX_CALLS = 256
 _MAX_BYTES = 256 << 10
@@ -402,6 +402,11 @@ class Batcher(ABC):
         self.route = route
         self.calls = 0  # in progress, that could share a batch
         self.order = WriteOrder(self.suspend, silent_timeouts)
+        self.cancelled: dict[str, set[Repeat]] = {}  # the recent writes, by key
+
+    def note_interrupted(self, key: str, repeat: Repeat, cause: BaseException) -> None:
+        """Note a write whose call has ended without an Error. That ends a blocking batch too."""
+        return None
 
     async def call(self, part: Part) -> Json:
         """Return the response with its "cluster"."""

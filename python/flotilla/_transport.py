@@ -1,5 +1,6 @@
 """Reads and commits, with the request IDs that make a commit safe to send again."""
 
+import functools
 import math
 import os
 from collections.abc import Awaitable, Callable
@@ -9,9 +10,10 @@ from . import _clock
 from ._batch import Batcher, Part
 from ._call import MAX_PAUSE_SECONDS, MIN_RETRY_SECONDS, RetryClock, Route, send_plain
 from ._clusters import differ
-from ._errors import Conflict, RequestAborted
+from ._errors import Conflict, Error, RequestAborted
 from ._runtime import Lane, log
 from ._types import Json
+from ._write_order import Repeat, overwrites
 
 # How old the version that dates a request ID may be.
 _VERSION_SECONDS = 5.0
@@ -193,17 +195,45 @@ class Transport:
         shared = batcher or (self.batcher() if self.batcher else None)
         if shared is None:  # a thread's calls do not overlap
             return self.commit(request)
-        return shared.order.run(
-            request, observed, self.timeout, lambda left: self.commit(request, batcher, left)
-        )
+
+        def send(left: float) -> Awaitable[int]:
+            if shared.cancelled and overwrites(request):
+                return self._overwrite(request, batcher, left, shared)
+            return self.commit(request, batcher, left, shared)
+
+        return shared.order.run(request, observed, self.timeout, send)
+
+    async def _overwrite(
+        self, request: Json, batcher: Batcher | None, timeout: float, ordered_by: Batcher
+    ) -> int:
+        """Commit after the key's cancelled writes, which get half of the time."""
+        key, began = request["writes"][0]["key"], _clock.now()
+        while ordered_by.cancelled.get(key) and (left := began + timeout / 2 - _clock.now()) > 0:
+            repeat = ordered_by.cancelled[key].pop()
+            try:
+                await repeat(left)
+            except Error as error:  # a failure is final too, unless the cluster is unavailable
+                log.debug("the repetition of a cancelled write has failed: %s", error)
+            except BaseException as cause:
+                ordered_by.note_interrupted(key, repeat, cause)
+                raise
+        left = max(began + timeout - _clock.now(), timeout / 2)
+        return await self.commit(request, batcher, left, ordered_by)
+
+    def _repeat(self, attempt: Json, cluster: str, timeout: float) -> Awaitable[Json]:
+        return self.call("commit", attempt, timeout=timeout, writes=True, cluster=cluster)
 
     async def commit(
-        self, request: Json, batcher: Batcher | None = None, timeout: float | None = None
+        self,
+        request: Json,
+        batcher: Batcher | None = None,
+        timeout: float | None = None,
+        ordered_by: Batcher | None = None,
     ) -> int:
         """Commit under a new request ID, and return the version.
 
         "cluster" has issued the request's snapshot and retry token. "clock" is its transaction's.
-        For "of_lock", see Call.
+        For "of_lock", see Call. ordered_by learns if a single write is cancelled.
         """
         cluster, of_lock = request.pop("cluster", ""), request.pop("of_lock", False)
         clock: RetryClock = request.pop("clock", None) or RetryClock()
@@ -241,6 +271,11 @@ class Transport:
                 if clock.now() + pause + MIN_RETRY_SECONDS >= deadline:
                     raise
                 log.info("commit is retried with a new request ID: %s", error)
+            except BaseException as cause:
+                if ordered_by and not isinstance(cause, Error):
+                    repeat: Repeat = functools.partial(self._repeat, attempt, issuer)
+                    ordered_by.note_interrupted(request["writes"][0]["key"], repeat, cause)
+                raise
             else:
                 self._note_version(response["version"], response["cluster"], asked)
                 return int(response["version"])

@@ -13,6 +13,10 @@ condition or a session takes a step of its own.
 The replacement may fail, and leave the key with the value of any superseded write. So those return
 only once they were replaced, and otherwise fail with OutcomeUnknown.
 
+A cancelled write ends its step at once, although its request may still be on its way. An overwrite
+soon afterwards therefore first repeats that request, which is applied at most once. No other write
+does so, because the cancelled one would then have a lasting effect that it might not have had.
+
 A write's timeout starts with its step. But if the step before it times out, the wait counts toward
 its own timeout.
 """
@@ -35,6 +39,13 @@ _MAX_SHARED_VALUE = 4 << 20
 
 # Returns what a call awaits, and the function that ends its wait.
 Suspend = Callable[[], tuple[Awaitable[object], Callable[[], None]]]
+# Sends the request of a cancelled write again, with its ID. It takes a timeout.
+Repeat = Callable[[float], Awaitable[object]]
+
+
+def overwrites(request: Json) -> bool:
+    """Return whether a request with one write leaves no trace of earlier writes to its key."""
+    return not request["conditions"] and not request["writes"][0].keys() & {"add", "keep_ttl"}
 
 
 class _Write:

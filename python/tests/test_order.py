@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import random
+import socket
 import time
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterator
@@ -11,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from helpers import NEVER, Connect
+from helpers import NEVER, Connect, Relay
 from test_batches import Gateway, run, until
 
 import flotilla
@@ -287,6 +288,36 @@ def test_a_cancelled_write_does_not_block_its_key(gateway: Gateway, woken: bool)
         assert db._transport.batcher and not db._transport.batcher().order._keys
 
     run(test, gateway.address)
+
+
+@pytest.mark.parametrize("later", ["put", "delete", "add"])
+def test_a_cancelled_write_that_arrives_late_does_not_undo_an_overwrite(
+    relay: Relay, flotilla_node: Node, monkeypatch: pytest.MonkeyPatch, later: str
+) -> None:
+    monkeypatch.setattr("flotilla._asyncio_batch._CANCELLED_SECONDS", NEVER)
+    delayed: list[bytes] = []
+
+    def hold_first_commit(data: bytes) -> None:
+        if b"/v1/commit" in data and not delayed:
+            relay.forgotten = relay.connections
+            delayed.append(data)
+
+    async def test(db: AsyncClient) -> None:
+        cancelled = asyncio.ensure_future(db.put("k", "10"))
+        await until(lambda: bool(delayed))
+        cancelled.cancel()
+        if later == "add":  # a repetition would give the cancelled write a lasting effect
+            assert await db.increment("k") == 1
+            return
+        await (db.put("k", "2") if later == "put" else db.delete("k"))
+        host, port = flotilla_node.endpoint.split(":")
+        with socket.create_connection((host, int(port))) as node:
+            node.sendall(delayed[0])
+            assert node.recv(100)
+        assert await db.get("k") == (b"2" if later == "put" else None)
+
+    relay.on_request = hold_first_commit
+    run(test, relay.address)
 
 
 def test_writes_behind_a_stuck_one_do_not_each_take_a_timeout(

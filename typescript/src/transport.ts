@@ -24,7 +24,7 @@ import { Drain } from "./drain.js";
 import { Conflict, FlotillaError, InvalidArgument, RequestAborted, TooLarge } from "./errors.js";
 import { differ, type Route } from "./route.js";
 import { Semaphore } from "./semaphore.js";
-import { backoff, now, type Scope, sleep, throwIfAborted } from "./wait.js";
+import { backoff, isAborted, now, type Scope, sleep, throwIfAborted } from "./wait.js";
 import type { CommitRequest, Path, ReadRequest, Responses } from "./wire.js";
 
 const maxRequestBytes = 32 << 20;
@@ -51,6 +51,9 @@ export interface Context {
   /** Its commits write the keys of a lock or election, which nodes mark and refuse to all others. */
   ofLock?: boolean | undefined;
 }
+
+/** Sends the request of an aborted write again, with its ID. */
+export type Repeat = (context: Context, timeoutMs: number) => Promise<unknown>;
 
 type Options = Partial<
   Omit<Request, "path" | "body" | "scope" | "lane" | "stuckLane" | "batching" | "ofLock">
@@ -150,12 +153,16 @@ export class Transport {
     return answer;
   }
 
-  /** Commits under a new request ID. `cluster` has issued the snapshot and the retry token. */
+  /**
+   * Commits under a new request ID. `cluster` has issued the snapshot and the retry token.
+   * `onAbort` is called if the commit is aborted after it was sent.
+   */
   async commit(
     context: Context,
     request: CommitRequest,
     cluster = "",
     timeoutMs = this.route.timeoutMs,
+    onAbort?: (repeat: Repeat) => void,
   ): Promise<bigint> {
     // The node queues such a commit after a conflict, and a second attempt would not wait.
     const serial = Boolean(request.retry_token);
@@ -165,7 +172,7 @@ export class Transport {
     }
     this.drain.calls++; // also in the pauses between its requests
     try {
-      return await this.#write(context, request, { timeoutMs, serial, cluster });
+      return await this.#write(context, request, { timeoutMs, serial, cluster }, onAbort);
     } finally {
       this.drain.calls--;
     }
@@ -175,13 +182,15 @@ export class Transport {
     context: Context,
     request: CommitRequest,
     { timeoutMs, serial, cluster }: { timeoutMs: number; serial: boolean; cluster: string },
+    onAbort: ((repeat: Repeat) => void) | undefined,
   ): Promise<bigint> {
     const { route } = this;
     let issued = this.#recentVersion() ?? (await this.#newVersion(context, { timeoutMs }));
     // Each request gets the time that is left, and moves the deadline by its wait in a burst.
-    let deadline = now() + timeoutMs;
+    let [deadline, sent] = [now() + timeoutMs, 0];
     const onSend = (moved: number): void => {
       deadline = moved;
+      sent++;
     };
     for (let aborts = 0; ; aborts++) {
       if (differ(cluster, issued.cluster)) {
@@ -192,17 +201,23 @@ export class Transport {
       if (route.singleUse) request.single_use_id = true;
       else delete request.single_use_id;
       const askedAt = now();
+      const options = {
+        timeoutMs: deadline - askedAt,
+        onSend,
+        serial,
+        writes: true,
+        cluster: cluster || issued.cluster,
+      };
+      const sentBefore = sent;
       try {
-        const options = {
-          timeoutMs: deadline - askedAt,
-          onSend,
-          serial,
-          writes: true,
-          cluster: cluster || issued.cluster,
-        };
         const { message, exchange } = await this.call(context, "commit", request, options);
         return this.#noteVersion(message.version, exchange.cluster, askedAt);
       } catch (error) {
+        if (sent > sentBefore && isAborted(context.scope)) {
+          onAbort?.((later, ms) =>
+            this.call(later, "commit", request, { ...options, timeoutMs: ms }),
+          );
+        }
         if (!(error instanceof RequestAborted) || now() + minRetryMs >= deadline) throw error;
       }
       await sleep(context.scope, backoff(aborts)); // the node's clock may be behind a new leader's

@@ -12,16 +12,23 @@
 //
 // The replacement may fail, and leave the key with the value of any superseded write. So those
 // return only once they were replaced, and otherwise fail with an unknown outcome.
+//
+// An aborted write ends its step at once, although its request may still be on its way. An
+// overwrite soon afterwards therefore first repeats that request, which is applied at most once. No
+// other write does so, because the aborted one would then have a lasting effect that it might not
+// have had.
 
 import type { Key } from "./data.js";
 import { FlotillaError, OutcomeUnknown, RequestAborted, Unavailable } from "./errors.js";
 import { Queue } from "./semaphore.js";
-import { type Context, minRetryMs, type Transport } from "./transport.js";
-import { ignore, now, type Scope, waitFor } from "./wait.js";
+import { type Context, minRetryMs, type Repeat, type Transport } from "./transport.js";
+import { after, ignore, isAborted, now, type Scope, waitFor } from "./wait.js";
 import { type CommitRequest, isTransient } from "./wire.js";
 
 // A node may refuse a larger value, which would fail the writes that it was to replace.
 const maxSharedValueLength = 4 << 20;
+// How long an aborted write is remembered. Only a stuck node or proxy delays a request for longer.
+const abortedMs = 3000;
 
 /** An overwrite is a plain put or a deletion. */
 type Kind = "overwrite" | "keepTtl" | "add" | "alone";
@@ -32,6 +39,11 @@ function kindOf({ conditions, writes: [write] }: CommitRequest): Kind {
   }
   if (write?.add !== undefined) return "add";
   return write?.keep_ttl ? "keepTtl" : "overwrite";
+}
+
+/** Reports whether a write leaves no trace of earlier ones, even if it takes a step of its own. */
+function overwrites({ conditions, writes: [write] }: CommitRequest): boolean {
+  return !conditions && write?.add === undefined && !write?.keep_ttl;
 }
 
 function isTimeout(error: unknown): error is FlotillaError {
@@ -189,6 +201,7 @@ class KeyWrites {
 
 export class WriteOrder {
   readonly #keys = new Map<Key, KeyWrites>();
+  readonly #aborted = new Map<Key, Set<Repeat>>();
 
   constructor(private readonly transport: Transport) {}
 
@@ -207,7 +220,7 @@ export class WriteOrder {
       const timeoutMs = writes.enter(write)
         ? this.transport.route.timeoutMs
         : await this.#awaitTurn(context, writes, write);
-      version = await this.#send(context, writes, request, timeoutMs);
+      version = await this.#send(context, key, writes, request, timeoutMs);
     } finally {
       replaced = writes.leave(write, version !== undefined);
       if (writes.idle) this.#keys.delete(key);
@@ -237,12 +250,17 @@ export class WriteOrder {
 
   async #send(
     context: Context,
+    key: Key,
     writes: KeyWrites,
     request: CommitRequest,
     timeoutMs: number,
   ): Promise<bigint> {
+    if (this.#aborted.has(key) && overwrites(request)) {
+      timeoutMs = await this.#repeatAborted(context, key, timeoutMs);
+    }
     try {
-      const version = await this.transport.commit(context, request, "", timeoutMs);
+      const onAbort = (repeat: Repeat): void => this.#noteAborted(key, repeat);
+      const version = await this.transport.commit(context, request, "", timeoutMs, onAbort);
       writes.progressAt = now();
       return version;
     } catch (error) {
@@ -250,6 +268,27 @@ export class WriteOrder {
       else writes.progressAt = now();
       throw error;
     }
+  }
+
+  #noteAborted(key: Key, repeat: Repeat): void {
+    const repeats = this.#aborted.get(key) ?? new Set<Repeat>();
+    this.#aborted.set(key, repeats.add(repeat));
+    const forget = (): void => {
+      repeats.delete(repeat);
+      if (repeats.size === 0 && this.#aborted.get(key) === repeats) this.#aborted.delete(key);
+    };
+    after(abortedMs, forget, false);
+  }
+
+  /** Gives the key's aborted writes half of the time, and returns what is left. */
+  async #repeatAborted(context: Context, key: Key, timeoutMs: number): Promise<number> {
+    const [began, repeats] = [now(), this.#aborted.get(key) ?? new Set<Repeat>()];
+    const all = [...repeats];
+    repeats.clear();
+    // A failure is final too, unless the cluster is unavailable.
+    await Promise.allSettled(all.map((repeat) => repeat(context, timeoutMs / 2)));
+    if (isAborted(context.scope)) for (const repeat of all) this.#noteAborted(key, repeat);
+    return Math.max(began + timeoutMs - now(), timeoutMs / 2);
   }
 }
 

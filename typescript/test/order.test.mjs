@@ -153,6 +153,30 @@ test("a write that waits for an earlier one can be aborted, and is then not sent
   assert.equal(await textOf(db, "k"), "101");
 });
 
+test("an aborted write that arrives late does not undo an overwrite", async (rig) => {
+  for (const [key, later, wanted] of [
+    ["put", (db) => db.put("put", "2"), "2"],
+    ["delete", (db) => db.delete("delete"), undefined],
+    // A repetition would give the aborted write a lasting effect.
+    ["add", async (db) => assert.equal(await db.increment("add"), 1n), "10"],
+  ]) {
+    const delayed = gate();
+    const proxy = await rig.server(async (path, message, response) => {
+      const request = { method: "POST", body: JSON.stringify(message) };
+      const forward = async () => (await fetch(`http://${rig.endpoint}${path}`, request)).text();
+      if (message.writes && !delayed.forward) delayed.resolve((delayed.forward = forward));
+      else response.end(await forward());
+    });
+    const [db, controller] = [rig.connect(proxy, { timeoutMs: 3_600_000 }), new AbortController()];
+    const aborted = assert.rejects(db.put(key, "10", { signal: controller.signal }));
+    await delayed;
+    controller.abort();
+    await Promise.all([aborted, later(db)]);
+    await delayed.forward();
+    assert.equal(await textOf(rig.db, key), wanted);
+  }
+});
+
 test("in an outage, the writes of a key share one timeout", async (rig) => {
   const relay = await rig.relay();
   relay.freeze();
