@@ -45,6 +45,7 @@ from ._types import (
     Row,
     Span,
     encode,
+    given,
     key_list,
     lifetime,
     single_write,
@@ -72,6 +73,18 @@ def _awaited(function: Callable[[AsyncTransaction], Any]) -> Function[Any]:
     return named(call, function)
 
 
+def _token(token: str | None, cert_file: Path | None) -> str:
+    """Return the token. A lookup that has found no credentials must not select another user's."""
+    if token is not None and token is not OMITTED:
+        return token
+    if cert_file is not None and cert_file is not OMITTED:
+        return ""
+    if default := os.environ.get("FLOTILLA_TOKEN", "").strip():
+        for name, value in ("token", token), ("cert_file", cert_file):
+            given(name, value, " for $FLOTILLA_TOKEN")
+    return default
+
+
 class AsyncClient:
     """Client for asyncio, with the same arguments and calls. It needs the asyncio extra.
 
@@ -81,16 +94,16 @@ class AsyncClient:
 
     def __init__(
         self,
-        endpoints: str | Iterable[str] | None = None,
+        endpoints: str | Iterable[str] = OMITTED,
         *,
-        token: str | None = None,
+        token: str | None = OMITTED,
         ca_file: Path | None = None,
-        cert_file: Path | None = None,
+        cert_file: Path | None = OMITTED,
         key_file: Path | None = None,
         ssl_context: ssl.SSLContext | None = None,
         timeout: float = 30.0,
     ) -> None:
-        if endpoints is None:
+        if not given("endpoints", endpoints, " for $FLOTILLA_API_ENDPOINTS"):
             endpoints = os.environ.get("FLOTILLA_API_ENDPOINTS") or _DEFAULT_ENDPOINT
         listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         addresses = [address.strip() for address in listed if address.strip()]
@@ -98,8 +111,8 @@ class AsyncClient:
             raise InvalidArgument("there are no endpoints: pass the --api address of a node")
         if not 0 < timeout < math.inf:
             raise InvalidArgument(f"the timeout is {timeout}, but must be positive and finite")
-        if token is None:
-            token = "" if cert_file is not None else os.environ.get("FLOTILLA_TOKEN", "")
+        token = _token(token, cert_file)
+        cert_file = None if cert_file is OMITTED else cert_file
         headers = "Content-Type: application/json\r\n"
         if token := token.strip():
             if not token.isprintable():
@@ -315,8 +328,8 @@ class AsyncClient:
         decorated = Decorated(function)
 
         async def call(*args: Any, **kwargs: Any) -> Any:
-            given, bound = decorated.bind(AsyncTransaction, args, kwargs)
-            return await self._transact(_awaited(bound), given)
+            tx, bound = decorated.bind(AsyncTransaction, args, kwargs)
+            return await self._transact(_awaited(bound), tx)
 
         return decorated.describe(call)
 
@@ -379,9 +392,9 @@ class AsyncClient:
         version = tx._attempt.committed or tx.snapshot
         return result, version or int((await self._transport.new_version())[0])
 
-    async def _transact(self, function: Function[T], given: AsyncTransaction | None = None) -> T:
+    async def _transact(self, function: Function[T], tx: AsyncTransaction | None = None) -> T:
         keeper, name = self._keeper, function.__qualname__
-        if outer := innermost(given) if given else enclosing(keeper, name):
+        if outer := innermost(tx) if tx else enclosing(keeper, name):
             return await outer._join(function, keeper, writable=True)
         refuse_other_clients(name)
         async with self._drain.call():

@@ -119,3 +119,5 @@ class Survey:
         self._answered.set()
         if self._awaited:
             self._judge()
+            if status == 200 and (current := self._route.clusters.current):
+                self._route.clusters.note_answer(response, current)  # it may be a successor

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from helpers import Connect
 
 import flotilla
 from flotilla import Client
@@ -56,6 +57,20 @@ def test_an_option_cannot_be_none(db: Client) -> None:
             with pytest.raises(flotilla.InvalidArgument, match=f"^{name} is None"):
                 call(db, **{name: None})
     assert db.get("k") == b"1"
+
+
+def test_a_failed_lookup_selects_no_other_cluster_or_user(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(flotilla.InvalidArgument, match=r"^endpoints is None"):
+        connect(None)
+    monkeypatch.delenv("FLOTILLA_TOKEN", raising=False)
+    connect(token=None, cert_file=None)  # nothing takes their place
+    monkeypatch.setenv("FLOTILLA_TOKEN", "of another user")
+    for name in "token", "cert_file":
+        with pytest.raises(flotilla.InvalidArgument, match=f"^{name} is None.*FLOTILLA_TOKEN"):
+            connect(**{name: None})
+    connect(token="own", cert_file=None)
 
 
 def test_a_missing_version_does_not_mean_the_present(db: Client) -> None:

@@ -133,3 +133,18 @@ def test_a_silent_endpoint_delays_no_call_and_its_late_answer_counts(
         released.set()
         with pytest.raises(flotilla.InvalidArgument, match="unrelated"):
             eventually(lambda: db.get("missing"))
+
+
+def test_a_late_answer_of_a_successor_moves_the_client(
+    connect: Connect, relay: Relay, flotilla_node: Node, stray: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "_survey._PROBE_SECONDS", "_call._OVERDUE_SECONDS":
+        monkeypatch.setattr(f"flotilla.{name}", NEVER)
+    released = threading.Event()
+    relay.name_successor(stray)
+    relay.point(stray)
+    relay.on_request = lambda _: released.wait(WAIT_SECONDS)
+    db = connect([relay.address, flotilla_node.endpoint], timeout=NEVER)
+    assert db.get("site") is None
+    released.set()
+    eventually(lambda: db.get("site") == b"stray")

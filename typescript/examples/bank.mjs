@@ -8,7 +8,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client } from "flotilla-kv";
 
-const db = new Client(process.env.FLOTILLA_API_ENDPOINTS, { log: console.warn });
+const endpoints = process.env.FLOTILLA_API_ENDPOINTS ?? "127.0.0.1:7241";
+const db = new Client(endpoints, { log: console.warn });
 const shutdown = new AbortController();
 
 /** Takes the client, or a transaction to join. */

@@ -56,12 +56,13 @@ export class Client {
   readonly #order: WriteOrder;
 
   /**
-   * @param endpoints The nodes' `--api` addresses, as an array or separated by commas. The default
-   * is `$FLOTILLA_API_ENDPOINTS`, or else `127.0.0.1:7241`.
+   * @param endpoints The nodes' `--api` addresses, as an array or separated by commas. Without
+   * any argument, they are `$FLOTILLA_API_ENDPOINTS`, or else `127.0.0.1:7241`.
    */
-  constructor(endpoints?: string | readonly string[], options: types.ClientOptions = {}) {
+  constructor(...given: [endpoints?: string | readonly string[], options?: types.ClientOptions]) {
+    const [endpoints, options = {}] =
+      given.length > 0 ? given : [environment("FLOTILLA_API_ENDPOINTS") || defaultEndpoint];
     checkOptions(options, accepted.client);
-    endpoints ??= environment("FLOTILLA_API_ENDPOINTS") || defaultEndpoint;
     this.#transport = new Transport(new Route(endpoints, options));
     this.#keeper = new Keeper(this.#transport);
     this.#retrier = new Retrier(this.#keeper);
@@ -257,8 +258,9 @@ export class Client {
     if (!span) throw new InvalidArgument("the watch can have no keys: start must be below end");
     const { after, afterVersion = 0n, progress = false } = options;
     if (after && afterVersion) throw new InvalidArgument("give only one of after and afterVersion");
-    const from = after ? decodePosition(after) : { version: afterVersion, cluster: "" };
-    from.cluster ||= this.#transport.route.origin(from.version);
+    const from = after
+      ? decodePosition(after)
+      : { version: afterVersion, cluster: this.#transport.route.origin(afterVersion) };
     return closable(
       this.#transport,
       this.#contextOf(options).scope,

@@ -19,6 +19,18 @@ export function environment(name: string): string {
   }
 }
 
+/** A lookup that has found no credentials must not select another user's. */
+function defaultToken(options: ClientOptions): string {
+  const token = environment("FLOTILLA_TOKEN");
+  const name = ["token", "cert"].find((each) => each in options);
+  if (token && name) {
+    throw new InvalidArgument(
+      `${name} is undefined: pass a value, or omit ${name} for $FLOTILLA_TOKEN`,
+    );
+  }
+  return token;
+}
+
 /** A file may have been cut short, or be in the middle of its renewal. */
 function checkCertificates(pem: string, name: string): void {
   const begin = "-----BEGIN CERTIFICATE-----";
@@ -45,7 +57,7 @@ export class Credentials {
     private readonly log: (message: string) => void,
   ) {
     this.#options = { ...options };
-    this.#token = options.token?.trim() ?? (options.cert ? "" : environment("FLOTILLA_TOKEN"));
+    this.#token = options.token?.trim() ?? (options.cert ? "" : defaultToken(options));
     if (!/^[!-~]*$/.test(this.#token)) {
       throw new InvalidArgument(
         'the token has a space or a special character: pass what "flotilla access token" has printed',

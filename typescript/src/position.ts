@@ -7,6 +7,7 @@ export interface Position {
   cluster: string;
 }
 
+// No cluster has this ID, so none takes such a position for its own.
 const unknownCluster = "0".repeat(16);
 
 export function isPosition(value: unknown): boolean {
@@ -19,6 +20,5 @@ export function encodePosition({ version, cluster }: Position): string {
 
 /** The text must have passed `isPosition`. */
 export function decodePosition(text: string): Position {
-  const [cluster, version] = [text.slice(0, 16), BigInt(`0x${text.slice(17)}`)];
-  return { version, cluster: cluster === unknownCluster ? "" : cluster };
+  return { version: BigInt(`0x${text.slice(17)}`), cluster: text.slice(0, 16) };
 }

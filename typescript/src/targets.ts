@@ -166,6 +166,11 @@ export class Targets {
   #current: Target | undefined;
 
   constructor(endpoints: unknown, credentials: Credentials) {
+    if (endpoints === undefined || endpoints === null) {
+      throw new InvalidArgument(
+        `the endpoints are ${describe(endpoints)}: pass "HOST:PORT,HOST:PORT", or no argument at all for $FLOTILLA_API_ENDPOINTS`,
+      );
+    }
     const listed: unknown[] = Array.isArray(endpoints) ? endpoints : [endpoints];
     this.endpoints = listed.flatMap((list) => {
       if (typeof list !== "string") {

@@ -12,7 +12,7 @@ export interface ClientOptions {
   timeoutMs?: number | undefined;
   /** The cluster's `ca.crt`. It turns on TLS, as do `token`, `cert` and `https://`. */
   ca?: Pem | undefined;
-  /** The default is `$FLOTILLA_TOKEN`, unless there is a `cert`. */
+  /** The default is `$FLOTILLA_TOKEN`, unless there is a `cert`. `undefined` does not select it. */
   token?: string | undefined;
   /** A client certificate. */
   cert?: Pem | undefined;

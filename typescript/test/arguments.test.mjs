@@ -1,6 +1,9 @@
 // Arguments from lookups that have found nothing.
 
 import assert from "node:assert/strict";
+import process from "node:process";
+
+import { Client } from "flotilla-kv";
 
 import { keysOf, test, times } from "./helpers.mjs";
 
@@ -66,6 +69,18 @@ test("an option with a harmless default may be undefined", async (rig) => {
   await db.put("k", "v", { signal: undefined });
   const options = { after: undefined, limit: undefined, reverse: undefined, start: "" };
   assert.deepEqual(await keysOf(db.scan("", options)), ["k"]);
+});
+
+test("a failed lookup selects no other cluster or user", async (rig) => {
+  for (const endpoints of nothing) assert.throws(() => new Client(endpoints), /the endpoints are/);
+  process.env.FLOTILLA_TOKEN = "of-another-user";
+  rig.cleanups.push(() => delete process.env.FLOTILLA_TOKEN);
+  for (const name of ["token", "cert"]) {
+    const message = new RegExp(`^${name} is undefined.*FLOTILLA_TOKEN`);
+    assert.throws(() => rig.connect(rig.endpoint, { [name]: undefined }), { message });
+  }
+  rig.connect(rig.endpoint, { token: "own", cert: undefined });
+  new Client().close();
 });
 
 test("a deletion takes a prefix alone, or two sides", async ({ db }) => {

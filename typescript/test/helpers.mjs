@@ -181,7 +181,8 @@ class Relay {
 
   accept(client) {
     const [host, port] = this.target.split(":");
-    const node = net.connect({ host, port: Number(port), noDelay: true });
+    // A request that is held for good leaves this open, which must not delay the exit.
+    const node = net.connect({ host, port: Number(port), noDelay: true }).unref();
     const number = ++this.connections;
     this.open.add(client);
     const copy = async (from, to, edit, observe) => {

@@ -69,6 +69,11 @@ test("a watch outlasts an outage that is longer than the timeout", async (rig) =
   assert.deepEqual(seen, [false, true]);
 });
 
+test("a position that names no cluster is refused", async ({ db }) => {
+  const after = `${"0".repeat(16)}-${(await db.put("k", "")).toString(16).padStart(16, "0")}`;
+  await assert.rejects(db.watch("k", { after, progress: true }).next(), { name: "VersionTooOld" });
+});
+
 test("closing the client ends a watch, and a signal rejects it", async (rig) => {
   const relay = await rig.relay();
   const [db, controller] = [rig.connect(relay.address), new AbortController()];
