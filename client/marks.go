@@ -16,12 +16,17 @@ type lockAccess uint8
 
 const (
 	sparesLocks   lockAccess = iota // it fails instead of replacing one
-	replacesLocks                   // it may replace them, like a client of the previous release
+	joinsLocks                      // the same, except for a ticket key that it has read
+	replacesLocks                   // it may replace them
 	writesLock                      // it is a lock's own, and marks its keys
 )
 
 // WriteLock declares that a transaction is a lock's or an election's own.
 func (internalFuncs) WriteLock(tx *Tx) { tx.setLockAccess(writesLock) }
+
+// JoinLocks is for a transaction that may be a lock's own, in a client that does not say so. Such a
+// lock marks no key, and the only key that it shares with others is the ticket key.
+func (internalFuncs) JoinLocks(tx *Tx) { tx.setLockAccess(joinsLocks) }
 
 // ReplaceLocks lets a transaction write the keys of locks, without marking them.
 func (internalFuncs) ReplaceLocks(tx *Tx) { tx.setLockAccess(replacesLocks) }
@@ -67,7 +72,12 @@ func (tx *Tx) mark(op *kv.Op) {
 	if !kv.IsLockKey(op.Key) {
 		return
 	}
-	if op.SparesLock = tx.lockAccess == sparesLocks; tx.lockAccess == writesLock {
+	switch tx.lockAccess {
+	case sparesLocks:
+		op.SparesLock = true
+	case joinsLocks:
+		op.SparesLock = !kv.IsTicketKey(op.Key) || tx.reads[string(op.Key)] == nil
+	case writesLock:
 		op.Marks |= rows.MarkLock
 	}
 }

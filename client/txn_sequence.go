@@ -32,6 +32,7 @@ func (tx *Tx) Sequence(key []byte, n int64) (last int64, err error) {
 		return tx.sequenceInTx(key, n)
 	}
 	request := &kv.Request{Verb: kv.VerbAdd, Key: k, Value: strconv.AppendInt(nil, n, 10)}
+	spareLock(request)
 	if tx.reserved {
 		// Waiting could block on this transaction's own reservation. Send a new ticket, which holds
 		// no reservation, so that the node rejects the request instead of queueing it.

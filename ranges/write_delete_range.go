@@ -147,7 +147,7 @@ func (p *deletePage) fill(it *mvcc.Iterator, req *kv.Request) error {
 		limit = deleteRangeKeys
 	}
 	size, visits := 0, 0
-	return it.EachNewest(nil, nil, req.Timestamp, func(key, _ []byte, n mvcc.Newest) bool {
+	return it.EachNewest(nil, nil, req.Timestamp, func(key, value []byte, n mvcc.Newest) bool {
 		keys := len(p.keys) + len(p.tickets)
 		if keys >= limit || visits >= deleteRangeVisits || size >= maxPayloadBytes {
 			p.resume = bytes.Clone(key)
@@ -156,7 +156,8 @@ func (p *deletePage) fill(it *mvcc.Iterator, req *kv.Request) error {
 		visits++
 		switch {
 		case n.Marks.OfLock():
-			if !n.Tombstone && n.Timestamp <= req.Timestamp && kv.IsTicketKey(key) {
+			if !n.Tombstone && n.Timestamp <= req.Timestamp && kv.IsTicketKey(key) &&
+				kv.TicketsArePast(value, req.Timestamp) {
 				p.tickets = append(p.tickets, newestKey{key: bytes.Clone(key), newest: n})
 				size += len(key) + 32
 			}

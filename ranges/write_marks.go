@@ -45,7 +45,8 @@ func (w *write) checkLocks() bool {
 // An election keeps that key, and so does a lock after a crash, so nothing else would delete it.
 //
 // A lock is known to be free only if all its keys are in the latched span, which ends at end. No
-// waiter is then in flight. A later one has read the ticket key, and conflicts with its deletion.
+// waiter is then in flight. A later one has read the ticket key, and conflicts with its deletion,
+// or takes the time as its ticket. The page has only keys whose tickets that time has passed.
 func (p *deletePage) addFreeLocks(it *mvcc.Iterator, req *kv.Request, end []byte) error {
 	visits := 0
 	for _, ticket := range p.tickets {

@@ -97,6 +97,9 @@ func TestTheAPIKeepsLocksApartFromData(t *testing.T) {
 	r, api := apiNode(t)
 	c := r.open(t)
 	_, held := holdLock(t, c, "cart/7")
+	for _, name := range []string{"order/lines/7", "order/line-items/7", "order/line/7"} {
+		holdLock(t, c, name)
+	}
 	before := api.write(putOf("cart/7/pears", "1"))
 	within := &apipb.Span{Start: []byte("cart/7/line"), End: append(held.Key(), 0)}
 	for _, each := range []struct {
@@ -106,6 +109,8 @@ func TestTheAPIKeepsLocksApartFromData(t *testing.T) {
 	}{
 		{"", prefixOf("cart/"), 1}, {"none", prefixOf("cart/"), 1}, {"", within, 2}, {"none", within, 2},
 		{"", prefixOf("cart/7/line/"), 1}, {"none", prefixOf("cart/7/line/"), 0},
+		{"", prefixOf("order/lines/"), 0}, {"", prefixOf("order/line-items/"), 0},
+		{"", prefixOf("order/line/7"), 0},
 	} {
 		got, err := api.Read(lockCalls(t, each.header), &apipb.ReadRequest{Spans: []*apipb.Span{each.span}})
 		if err != nil || len(got.Rows) != each.want {
@@ -144,9 +149,53 @@ func TestTheAPIKeepsLocksApartFromData(t *testing.T) {
 		noErrors(t, err)
 		seen = len(got.Events) > 0
 	}
-	holdLock(t, c, "cart/7")
-	if code := commit("", "cart/7/line"); code != 0 {
-		t.Errorf("a put without the header returned %v", code)
+}
+
+// A lock of the previous release writes no marked key but the ticket key, which it has read.
+func TestACommitWithoutTheHeaderCanOnlyJoinALock(t *testing.T) {
+	t.Parallel()
+	r, api := apiNode(t)
+	c := r.open(t)
+	_, held := holdLock(t, c, "cart/7")
+	ticket, holder := []byte("cart/7/line"), held.Key()
+	got, err := api.Read(t.Context(), &apipb.ReadRequest{Keys: [][]byte{ticket}})
+	noErrors(t, err)
+	commit := func(w *apipb.Write, read ...[]byte) apipb.Code {
+		return codeOf(api.Commit(t.Context(), &apipb.CommitRequest{
+			Writes: []*apipb.Write{w}, Snapshot: got.Snapshot, ReadKeys: read,
+			ReadSpans: []*apipb.Span{prefixOf("cart/7/line")},
+		}))
+	}
+	for _, key := range [][]byte{ticket, holder} {
+		deletion := &apipb.Write{Key: key, Operation: &apipb.Write_Delete{Delete: true}}
+		for _, w := range []*apipb.Write{deletion, putOf(string(key), "1 1")} {
+			if code := commit(w, holder); code != apipb.Code_INVALID_ARGUMENT {
+				t.Fatalf("%v returned %v", w, code)
+			}
+		}
+	}
+	if code := commit(putOf(string(ticket), string(got.Rows[0].Value)), ticket); code != 0 {
+		t.Errorf("a put of the ticket key that was read returned %v", code)
+	}
+	noErrors(t, held.Unlock(t.Context()))
+}
+
+// Tickets outrun the cluster's time while that stands still, as after a clock has jumped back.
+func TestARangeDeletionNeverLowersAToken(t *testing.T) {
+	t.Parallel()
+	c, ctx := startNode(t, nil, stableLeases).open(t), t.Context()
+	ahead := time.Now().Add(time.Hour)
+	noErrors(t, c.Txn(ctx, func(tx *client.Tx) error {
+		friend.Static[client.Client]().WriteLock(tx)
+		tx.Put([]byte("job/lock/line"), fmt.Appendf(nil, "%d %[1]d temporary", ahead.UnixMicro()))
+		tx.Put([]byte("job/election/line"), fmt.Appendf(nil, "%d %[1]d", ahead.UnixMilli()))
+		return nil
+	}), errOf(c.DeletePrefix(ctx, []byte("job/"))))
+	session, held := holdLock(t, c, "job/lock")
+	leader, err := recipes.NewElection(c, []byte("job/election")).Campaign(ctx, session, nil)
+	noErrors(t, err)
+	if held.Token() <= ahead.UnixMicro() || leader.Term() <= ahead.UnixMilli() {
+		t.Errorf("the token %d or the term %d has gone back", held.Token(), leader.Term())
 	}
 }
 

@@ -31,7 +31,7 @@ import (
 // ticket becomes a token only once the condition holds for that too; see confirmAttachment.
 //
 // An election keeps its ticket key, because its observers would not see a term that went back. A
-// range deletion removes the ticket key of any empty queue; see waitQueue.nextTicket.
+// range deletion removes the ticket key of any queue for which conditions 1 and 2 hold.
 
 const (
 	temporaryMark = " temporary"

@@ -63,7 +63,7 @@ const (
 	// An election's tickets count milliseconds, because its observers read only up to
 	// waitQueue.end.
 	termsPerMilli = 1
-	endOfTerms    = 1e13
+	endOfTerms    = kv.EndOfTerms
 	// The last ticket thus tells the kind of a queue. The first releases counted both from 1.
 	firstTerm = 1e11
 

@@ -2,7 +2,9 @@ package kv
 
 import (
 	"bytes"
+	"strconv"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
 )
 
@@ -61,6 +63,10 @@ const SparedLockMessage = "the key belongs to a lock or election, whose keys beg
 // TicketKeySuffix follows the name of a lock in all its keys.
 const TicketKeySuffix = "/line"
 
+// EndOfTerms is above an election's tickets, which count milliseconds, and below a lock's, which
+// count microseconds.
+const EndOfTerms = 1e13
+
 const (
 	ticketDigits    = 19
 	fenceSuffixLen  = len(TicketKeySuffix) + 1 + ticketDigits
@@ -98,6 +104,17 @@ func WithinLock(start, end []byte) bool {
 		end = end[:len(end)-waiterSuffixLen]
 	}
 	return isFence(end) && bytes.HasPrefix(start, end[:len(end)-1-ticketDigits])
+}
+
+// TicketsArePast reports whether the last ticket in the value of a ticket key is below the time of
+// ts. A waiter that finds no ticket key takes the time as its ticket.
+func TicketsArePast(value []byte, ts hlc.Timestamp) bool {
+	text, _, _ := bytes.Cut(value, []byte(" "))
+	last, _ := strconv.ParseInt(string(text), 10, 64) // no lock has issued what does not parse
+	if last >= EndOfTerms {
+		last /= 1000
+	}
+	return last < ts.Wall()
 }
 
 // MarksOfWrite returns the marks that a leader stores for a write that asks for some. old are those

@@ -90,7 +90,9 @@ class Proxy(http.server.ThreadingHTTPServer):
             def do_POST(self) -> None:
                 upstream = http.client.HTTPConnection(node)
                 request = self.rfile.read(int(self.headers["Content-Length"]))
-                upstream.request("POST", self.path, request[:-1] if proxy.garbles else request)
+                request = request[:-1] if proxy.garbles else request
+                locks = {"Flotilla-Lock-Calls": self.headers.get("Flotilla-Lock-Calls", "none")}
+                upstream.request("POST", self.path, request, locks)
                 response = upstream.getresponse()
                 body = response.read()
                 upstream.close()
@@ -142,7 +144,7 @@ def write_as_old_client(node: str, writes: dict[bytes, bytes | None], session: i
         for key, value in writes.items()
     ]
     with contextlib.closing(http.client.HTTPConnection(node)) as connection:
-        headers = {"Content-Type": "application/json"}
+        headers = {"Content-Type": "application/json", "Flotilla-Lock-Calls": "0"}
         connection.request("POST", "/v1/commit", json.dumps({"writes": fields}), headers)
         with connection.getresponse() as response:
             assert response.status == 200, response.read()

@@ -14,8 +14,8 @@ import (
 // lockCallsHeader lists the calls of a request that are a lock's or an election's own, by their
 // indexes in the batch, or is "none". They mark their keys, and the other calls must spare such
 // keys; see proto/kv/marks.go. It is a header because the previous release refuses unknown fields.
-// That release's locks do not send it, so a commit without it may write any key. Nor do those that
-// applications have written after its manual, which leaves their spans open; see lockCalls.reveal.
+// That release's locks do not send it, nor do those that applications have written after its
+// manual. A call without it may therefore do what those need; see lockCalls.reveal and apply.
 const (
 	lockCallsHeader = "Flotilla-Lock-Calls"
 	lockCallsKey    = "flotilla-lock-calls" // in gRPC metadata
@@ -45,10 +45,21 @@ func (c *call) noteLockCalls(values []string) error {
 	return nil
 }
 
-// reveal reports whether a span that begins at start includes the keys of locks, even if it is not
-// kv.WithinLock. A lock that missed the other waiters would have two holders.
-func (l lockCalls) reveal(start []byte) bool {
-	return !l.declared && bytes.Contains(start, []byte(kv.TicketKeySuffix))
+// reveal reports whether a span includes the keys of locks, even if it is not kv.WithinLock. A lock
+// that missed the other waiters would have two holders, and the previous release's manual does not
+// say where its spans end. They begin at the ticket key or among the waiters, whose tickets begin
+// with a zero. An empty end is open.
+func (l lockCalls) reveal(start, end []byte) bool {
+	for rest, found := start, !l.declared; found; {
+		if _, rest, found = bytes.Cut(rest, []byte(kv.TicketKeySuffix)); !found {
+			break
+		}
+		waiters := string(start[:len(start)-len(rest)]) + "/0"
+		if len(rest) == 0 || string(rest) < "/1" && (len(end) == 0 || string(end) > waiters) {
+			return true
+		}
+	}
+	return false
 }
 
 // apply tells the transaction of the call with an index what it may do to the keys of locks.
@@ -57,6 +68,6 @@ func (l lockCalls) apply(tx *client.Tx, index int) {
 	if _, own := slices.BinarySearch(l.indexes, index); own {
 		internal.WriteLock(tx)
 	} else if !l.declared {
-		internal.ReplaceLocks(tx)
+		internal.JoinLocks(tx)
 	}
 }

@@ -147,7 +147,7 @@ func (w *openWatch) batches(ctx context.Context) iter.Seq2[client.Batch, error] 
 // configure is a client.WatchOption.
 func (w *openWatch) configure(inner *core.Watch) {
 	inner.After = hlc.Timestamp(w.request.After)
-	inner.User, inner.WithLocks = w.call.caller.Name(), w.call.locks.reveal(inner.Start)
+	inner.User, inner.WithLocks = w.call.caller.Name(), w.call.locks.reveal(inner.Start, inner.End)
 	inner.Window, inner.Reserve = w.window.size(), w.buffered.reserve
 	inner.MaxBytes = w.call.s.cfg.Memory.Largest() / 4 * 3 // and one more response
 	wake := inner.Changed

@@ -142,8 +142,11 @@ func (s *carts) refusesWrites() {
 			"Batch":          c.Batch(ctx, []client.Op{client.DeleteOp(key)})[0].Err,
 			"Atomic":         errorOf(c.Atomic(ctx, []client.Op{client.DeleteOp(key)})),
 			"Session.Put":    errorOf(s.session.Put(ctx, key, nil)),
-			"Tx.Put":         inTxn(func(tx *client.Tx) { tx.Put(key, nil) }),
-			"Tx.Delete":      inTxn(func(tx *client.Tx) { tx.Delete(key) }),
+			"Tx.Sequence": c.Txn(ctx, func(tx *client.Tx) error {
+				return errorOf(tx.Sequence(key, 1))
+			}),
+			"Tx.Put":    inTxn(func(tx *client.Tx) { tx.Put(key, nil) }),
+			"Tx.Delete": inTxn(func(tx *client.Tx) { tx.Delete(key) }),
 		} {
 			if !errors.Is(err, client.ErrInvalid) {
 				s.Errorf("%s of %q returned %v", name, key, err)

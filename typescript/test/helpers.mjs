@@ -107,7 +107,9 @@ class Rig {
 
   /** Returns a client that can write the keys of locks, as those of older releases do. */
   async olderClient() {
-    return this.connect((await this.relayWithout("Flotilla-Lock-Calls")).address);
+    const relay = await this.relay();
+    relay.editRequest = (text) => text.replaceAll("-Lock-Calls: none", "-Lock-Calls: 0");
+    return this.connect(relay.address);
   }
 
   /** Returns an endpoint at which a node's cluster appears to have taken over from another's. */

@@ -507,7 +507,8 @@ func (c *Cluster) deleteRange(rg *Range, r *kv.Request, out *kv.Response) {
 		}
 		v, found := c.at([]byte(k), hlc.MaxTimestamp)
 		if v.Marks.OfLock() {
-			if found && v.At <= r.Timestamp && c.isFreeLock(k, page.End) {
+			if found && v.At <= r.Timestamp && kv.TicketsArePast(v.Value, r.Timestamp) &&
+				c.isFreeLock(k, page.End) {
 				c.store(k, Version{At: at, Deleted: true, Marks: rows.MarkLock})
 			}
 			continue
