@@ -152,6 +152,11 @@ func (s *Server) renew(
 	if err != nil {
 		return nil, err
 	}
+	if now.IsLearner {
+		// The keyspace follows a migration. The source would not learn of the renewal, and could
+		// give the holder's lock to another client. A lagging replica only causes a retry.
+		return nil, keyspace.MigratingError()
+	}
 	granted, _, err := s.leaseTTL(ctx, r.ID, true)
 	if err == nil && granted < 0 {
 		granted, err = s.recheckLease(ctx, head, r.ID)
