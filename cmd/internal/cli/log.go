@@ -88,9 +88,12 @@ func (w *Log) write(priority string, line []byte) {
 	}
 	w.stuck.Store(false)
 	written := make(chan struct{})
-	text := w.text(priority, line)
+	dropped := w.dropped.Swap(0)
+	text := w.text(dropped, priority, line)
 	w.writes.Go(func() {
-		_, _ = w.to.Write(text) // there is nowhere to report the error
+		if _, err := w.to.Write(text); err != nil { // such as a full disk; a later line reports it
+			w.dropped.Add(dropped + 1)
+		}
 		<-w.slot
 		close(written)
 	})
@@ -123,10 +126,10 @@ func (w *Log) acquire(late <-chan time.Time) bool {
 }
 
 // text returns a copy of line, preceded by a notice if lines were dropped.
-func (w *Log) text(priority string, line []byte) []byte {
+func (w *Log) text(dropped uint64, priority string, line []byte) []byte {
 	var text []byte
-	if n := w.dropped.Swap(0); n > 0 {
-		notice := fmt.Appendf(nil, "%d lines were dropped because this output was not being read\n", n)
+	if dropped > 0 {
+		notice := fmt.Appendf(nil, "%d lines were dropped because this output was full or not being read\n", dropped)
 		text = w.appendLines(nil, priorityWarning, notice)
 	}
 	return w.appendLines(text, priority, line)

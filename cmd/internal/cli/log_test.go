@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -67,5 +68,33 @@ func TestALineIsNotDroppedBecauseItsWriterWasLate(t *testing.T) {
 	}
 	if out.String() != strings.Repeat("x", 100) {
 		t.Errorf("written: %q", out.String())
+	}
+}
+
+// fullDisk is an io.Writer that fails while full is set.
+type fullDisk struct {
+	strings.Builder
+	full bool
+}
+
+func (d *fullDisk) Write(p []byte) (int, error) {
+	if d.full {
+		return 0, syscall.ENOSPC
+	}
+	return d.Builder.Write(p)
+}
+
+func TestLinesThatCannotBeWrittenAreCounted(t *testing.T) {
+	t.Parallel()
+	disk := &fullDisk{full: true}
+	w := NewLog(disk)
+	w.timeout = logTestTimeout
+	for range 3 {
+		w.Warn("lost")
+	}
+	disk.full = false
+	w.Warn("last")
+	if got := disk.String(); !strings.HasPrefix(got, "3 lines were dropped") || !strings.HasSuffix(got, "last\n") {
+		t.Errorf("written: %q", got)
 	}
 }
