@@ -8,10 +8,12 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
@@ -27,7 +29,7 @@ import (
 type rulesFile struct {
 	// Version is the version of the rules that this file is based on; a new cluster has version 0.
 	// "rules set" rejects the file if the cluster's version differs. If Version is absent, the
-	// check is skipped.
+	// file can only set a cluster's first rules, or repeat the current ones.
 	Version *uint64      `json:"version,omitempty"`
 	Rules   []ruleReport `json:"rules"`
 }
@@ -69,7 +71,8 @@ const maxRulesBytes = 16 << 20
 // parsedRules is the content of a rules file.
 type parsedRules struct {
 	*metapb.RuleSet
-	unversioned bool // the file has no version, so the version check is skipped
+	unversioned bool // the file has no version
+	overwrites  bool // it also differs from rules that were stored; set by previewRules
 }
 
 // parseRules parses a rules file. Validating the rules is left to the cluster.
@@ -303,8 +306,17 @@ func previewRules(
 			return nil, err
 		}
 		set.Version = now.GetVersion()
+		set.overwrites = set.Version != 0 && !sameRules(set.GetRules(), now.GetRules())
 	}
 	return sendRules(ctx, c, set.RuleSet, true)
+}
+
+// sameRules reports whether two lists have the same rules, in any order.
+func sameRules(a, b []*metapb.Rule) bool {
+	byName := func(x, y *metapb.Rule) int { return strings.Compare(x.GetName(), y.GetName()) }
+	return slices.EqualFunc(
+		slices.SortedFunc(slices.Values(a), byName), slices.SortedFunc(slices.Values(b), byName),
+		func(x, y *metapb.Rule) bool { return proto.Equal(x, y) })
 }
 
 func rulesCheckCommand(a *cli.App) *cobra.Command {
@@ -348,7 +360,8 @@ prints how much, and changes nothing unless you pass --yes.
 
 A file with a version replaces only that version of the rules; a new cluster has version 0. An
 edited copy of the output of rules get -o json therefore cannot overwrite a concurrent change: the
-command fails with exit code 4.
+command fails with exit code 4. A file without a version can only set the first rules, or repeat
+the current ones.
 
 ` + rulesHelp,
 		Example: `  flotilla placement rules set rules.json
@@ -377,6 +390,10 @@ func setRules(
 	}
 	if err := ops.RulesError(p.Faults); err != nil {
 		return err
+	}
+	if set.overwrites {
+		// The file's author may not know of a stored rule, such as one that etcd create has added.
+		return cli.StatusError{Code: cli.ExitConflict, Err: fmt.Errorf(`nothing was changed, because the file has no version and could undo an earlier change of the rules: edit the output of flotilla placement rules get -o json, or add "version": %d to the file to replace them all`, set.Version)}
 	}
 	p.print(a.Stderr)
 	if p.moves() && !yes {

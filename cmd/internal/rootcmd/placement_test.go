@@ -169,10 +169,29 @@ func TestTheFirstEditOfTheRulesIsGuardedToo(t *testing.T) {
 	if code != cli.ExitConflict || !strings.Contains(errOut, "the rules have version 1 by now, not 0") {
 		t.Errorf("exit %d: %s", code, errOut)
 	}
-	// A file without a version replaces any version.
-	s.want(cli.ExitOK, twoRules, "placement", "rules", "set", "-")
-	if f.rules.GetVersion() != 2 {
-		t.Errorf("stored %v", f.rules)
+}
+
+func TestRulesWithoutAVersionOverwriteNoChange(t *testing.T) {
+	t.Parallel()
+	f, s := newFake(t)
+	f.rules = &metapb.RuleSet{Rules: []*metapb.Rule{{Name: "default", Replicas: 5}}}
+	f.setRules = func(*adminpb.SetRulesRequest) *adminpb.SetRulesReply {
+		return &adminpb.SetRulesReply{}
+	}
+	for range 2 { // the first rules of a cluster, and a repetition
+		s.want(cli.ExitOK, twoRules, "placement", "rules", "set", "-")
+	}
+	general := &metapb.Rule{Name: "default", Replicas: 3}
+	for name, stored := range map[string][]*metapb.Rule{
+		"an added rule":  {general, {Name: "etcd/orders", Keyspace: "orders", Replicas: 5}},
+		"a changed rule": {{Name: "default", Replicas: 3, Require: []string{"region=eu"}}},
+	} {
+		f.rules = &metapb.RuleSet{Version: 7, Rules: stored}
+		s.want(cli.ExitOK, twoRules, "placement", "rules", "check", "-")
+		code, _, errOut := s.run(twoRules, "placement", "rules", "set", "-", "--yes")
+		if code != cli.ExitConflict || f.rules.GetVersion() != 7 || !strings.Contains(errOut, `"version": 7`) {
+			t.Errorf("%s: exit %d, stored %v: %s", name, code, f.rules, errOut)
+		}
 	}
 }
 
@@ -190,7 +209,7 @@ func TestRulesThatMoveDataRequireYes(t *testing.T) {
 			Examples: []string{"r7: n3 -> n4, which requires region=eu"},
 		}
 	}
-	path := fileOf(t, twoRules)
+	path := fileOf(t, `{"version": 4, `+twoRules[1:])
 	golden(t, "rules_check", s.want(cli.ExitOK, "", "placement", "rules", "check", path))
 	golden(t, "rules_check.json", s.want(cli.ExitOK, "", "placement", "rules", "check", path, "-o", "json"))
 	code, out, errOut := s.run("", "placement", "rules", "set", path)

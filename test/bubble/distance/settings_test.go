@@ -41,7 +41,10 @@ func overRules(command string, regions, client int) operation {
 				rules = append(rules, fmt.Sprintf(`{"name": "rule-%d", "prefix": "rule-%[1]d/", "replicas": 3}`, i))
 			}
 			file := filepath.Join(c.t.TempDir(), "rules.json")
-			c.must(os.WriteFile(file, []byte(`{"rules": [`+strings.Join(rules, ",")+"]}"), 0o600))
+			now, err := ops.FetchRules(c.ctx, c.site.Client())
+			c.must(err)
+			text := fmt.Appendf(nil, `{"version": %d, "rules": [%s]}`, now.GetVersion(), strings.Join(rules, ","))
+			c.must(os.WriteFile(file, text, 0o600))
 			return func() { c.logs("placement rules "+command+" "+file, "0 replicas", 1) }
 		},
 	}
