@@ -5,7 +5,6 @@ import (
 	"net"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -111,25 +110,26 @@ func TestInitDoesNotBootstrapIfAClusterMayExist(t *testing.T) {
 	}
 	t.Cleanup(func() { silent.Close() })
 	for name, c := range map[string]struct {
-		join  string
-		found bool
+		join         string
+		force, found bool
 	}{
-		"connection refused": {nobody, true},
+		"connection refused":         {nobody, false, false},
+		"connection refused, forced": {nobody, true, true},
 		"a node that is waiting to join": {serveControl(t, joinStub{
 			err: status.Error(codes.NotFound, "waits itself"),
-		}), true},
+		}), false, true},
 		"a member that knows no leader yet": {serveControl(t, joinStub{
 			reply: &adminpb.JoinReply{ClusterId: 7},
-		}), false},
-		"a silent port":               {silent.Addr().String(), false},
-		"another service on the port": {refusing, false},
+		}), true, false},
+		"a silent port":               {silent.Addr().String(), true, false},
+		"another service on the port": {refusing, true, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			cfg := testConfig(t)
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
-			cfg.Join, cfg.FoundAfter = []string{c.join}, 100*time.Millisecond
+			cfg.Join, cfg.ForceInit = []string{c.join}, c.force
 			cfg.Notice = func(string) { cancel() } // the node is waiting
 			s, err := New(cfg)
 			if err != nil {

@@ -18,13 +18,12 @@ import (
 )
 
 // Suppose that the first node's disk is replaced, and the node starts with its old flags: --init,
-// --join and an empty directory. After a power loss it may start before its peers. Their ports then
-// refuse connections, exactly as on the first start of a new cluster.
+// --join and an empty directory. It waits for its peers (joinOrBootstrap), unless --force-init was
+// left in place too. After a power loss it may then bootstrap before they have started.
 //
-// The node therefore waits for Config.FoundAfter before it bootstraps, and afterwards keeps polling
-// the --join addresses. If it finds a multi-node cluster there, the new cluster yields: the node
-// discards it, restarts and joins the older one. This preserves the guarantee that --init creates
-// no cluster while a --join node belongs to one.
+// The node therefore keeps polling the --join addresses after it has bootstrapped. If it finds a
+// multi-node cluster there, the new cluster yields: the node discards it, restarts and joins the
+// older one.
 //
 // The new cluster yields only if nothing would be lost: it has one node, no key was ever written,
 // and its ranges and placement are unchanged (ranges.Untouched, meta.IsBootstrapKey). Otherwise

@@ -77,7 +77,8 @@ type Config struct {
 	Data string
 	// Init bootstraps a cluster if Data is empty and no address in Join belongs to one.
 	Init bool
-	// ForceInit makes Init bootstrap a cluster even if another one has used this node.
+	// ForceInit makes Init bootstrap a cluster even if another one has used this node, or Join
+	// addresses refuse connections.
 	ForceInit bool
 	// InitRecord, if set, is a file outside Data in which the node notes that it has a cluster.
 	// Init then bootstraps no other.
@@ -85,9 +86,8 @@ type Config struct {
 	// Join lists addresses of cluster members. The node uses them while Data is empty, and later
 	// whenever no known member answers.
 	Join []string
-	// FoundAfter is how long all other Join addresses must refuse connections before Init
-	// bootstraps a cluster. Nodes that are restarting after a power loss also refuse them.
-	FoundAfter time.Duration
+	// AutoInit makes Init wait for an answer from every other Join address even with ForceInit.
+	AutoInit bool
 	// Cluster and Node, if not 0, are the IDs that Data must belong to.
 	Cluster uint64
 	Node    ids.NodeID
@@ -235,7 +235,6 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.ReadWorkers, runtime.GOMAXPROCS(0))
 	setDefault(&c.ReplicationFactor, defaults.ReplicationFactor)
 	setDefault(&c.DeadAfter, defaults.DeadAfter)
-	setDefault(&c.FoundAfter, defaults.BootstrapAfter)
 	setDefault(&c.MergeAfter, defaults.MergeAfter)
 	setDefault(&c.MaxLoadedReplicas, defaults.MaxLoadedReplicas)
 	setDefault(&c.MaxPeers, defaults.MaxPeers)
@@ -309,7 +308,6 @@ func (c Config) Validate() error {
 		"--row-cache-size is %d bytes; it must be 0 or at least %d", c.RowCacheBytes, minCache)
 	fault(c.ReplicationFactor > 0 && c.ReplicationFactor%2 == 1,
 		"--replication is %d; it must be odd", c.ReplicationFactor)
-	fault(c.FoundAfter > 0, "--bootstrap-after is %v; it must be positive", c.FoundAfter)
 	fault(c.DeadAfter >= minDeadAfter, "--dead-after is %v; the minimum is %v, because a node that is unresponsive for less time may only be restarting or paused", c.DeadAfter, minDeadAfter)
 	fault(c.MergeBelow >= 0 && c.MergeBelow <= c.RangeSize/2,
 		"--merge-below is %d bytes; it must be between 0 (never) and half of --range-size, %d",

@@ -39,10 +39,9 @@ const (
 
 // Durations.
 const (
-	GCWindow       = 10 * time.Minute // how long old versions are kept
-	CheckEvery     = time.Minute      // interval between replica consistency checks
-	DrainTimeout   = 20 * time.Second // time allowed for leadership transfers at shutdown
-	BootstrapAfter = 15 * time.Second // wait for --join peers before bootstrapping a cluster
+	GCWindow     = 10 * time.Minute // how long old versions are kept
+	CheckEvery   = time.Minute      // interval between replica consistency checks
+	DrainTimeout = 20 * time.Second // time allowed for leadership transfers at shutdown
 
 	// APIRequestTTL is how long a request ID of the public API is remembered.
 	APIRequestTTL = 10 * time.Minute

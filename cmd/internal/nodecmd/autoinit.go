@@ -3,6 +3,7 @@ package nodecmd
 import (
 	"cmp"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/spf13/pflag"
@@ -13,9 +14,9 @@ import (
 // registerInit defines the flags that create a cluster.
 func (f *flags) registerInit(fs *pflag.FlagSet) {
 	fs.BoolVar(&f.cfg.Init, "init", false,
-		"create a new cluster if the data directory is empty, --join finds no existing cluster,\nand none calls this address within two seconds")
+		"create a new cluster if the data directory is empty, the --join nodes confirm that they\nbelong to none, and none calls this address within two seconds")
 	fs.BoolVar(&f.cfg.ForceInit, "force-init", false,
-		"like --init, but at once, even if a cluster has used this address or --init-record exists")
+		"like --init, but at once, even if a cluster has used this address, --init-record exists,\nor the --join nodes are not running")
 	fs.StringVar(&f.cfg.InitRecord, "init-record", "",
 		"file outside the data directory in which the node notes its cluster, so that --init works\nonly once")
 	fs.BoolVar(&f.autoInit, "auto-init", false,
@@ -28,22 +29,22 @@ func (f *flags) registerInit(fs *pflag.FlagSet) {
 // answer from every other listed node, and never takes silence or a refused connection for an empty
 // directory. So while any listed node still has its data, no second cluster is created, whichever
 // directories are lost and in whatever order the nodes start.
-func (f *flags) applyAutoInit(c *server.Config, fs *pflag.FlagSet) error {
+func (f *flags) applyAutoInit(c *server.Config) error {
 	if !f.autoInit {
 		return nil
 	}
 	switch {
-	case c.Init || fs.Changed("bootstrap-after"):
-		return errors.New("--auto-init replaces --init and --bootstrap-after: remove them")
+	case c.Init:
+		return errors.New("--auto-init replaces --init: remove one of them")
 	case len(c.Join) == 0:
 		return errors.New("--auto-init needs --join with the addresses of all nodes, in the same order on every node")
 	}
 	own := cmp.Or(c.Advertise, c.Listen)
 	if !slices.Contains(c.Join, own) {
-		c.Logger.Warn("--join does not list this node, so --auto-init cannot take its data into account: add its address to --join on all nodes", "address", own)
+		return fmt.Errorf("--join does not list %s, so --auto-init could create a second cluster although this node has data: add that address to --join on all nodes", own)
 	}
 	if own == c.Join[0] {
-		c.Init, c.FoundAfter = true, server.NeverAfterRefusal
+		c.Init, c.AutoInit = true, true
 	}
 	return nil
 }

@@ -7,8 +7,6 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v3"
-
-	"github.com/flotilla-kv/flotilla/server"
 )
 
 func TestComposeNodesNeverTakeAStoppedPeerForAnEmptyOne(t *testing.T) {
@@ -30,8 +28,8 @@ func TestComposeNodesNeverTakeAStoppedPeerForAnEmptyOne(t *testing.T) {
 			args = append(args, strings.ToLower(flag)+"="+value)
 		}
 		cfg, err := parseStart(args...)
-		if err != nil || cfg.Init != (i == 0) || cfg.Init && cfg.FoundAfter != server.NeverAfterRefusal {
-			t.Errorf("%s bootstraps: %v, after %v; error %v", name, cfg.Init, cfg.FoundAfter, err)
+		if err != nil || cfg.Init != (i == 0) || cfg.AutoInit != cfg.Init {
+			t.Errorf("%s bootstraps: %v, automatically: %v; error %v", name, cfg.Init, cfg.AutoInit, err)
 		}
 	}
 }

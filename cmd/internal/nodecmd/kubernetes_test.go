@@ -121,8 +121,8 @@ func TestStatefulSetMatchesTheNodesFlags(t *testing.T) {
 		if cfg.Advertise != own || len(cfg.Join) != s.Spec.Replicas || cfg.Join[i] != own {
 			t.Errorf("%s advertises %s and joins %q", own, cfg.Advertise, cfg.Join)
 		}
-		if cfg.Init != (i == 0) || cfg.Init && cfg.FoundAfter != server.NeverAfterRefusal {
-			t.Errorf("pod %d: bootstraps: %v, after %v", i, cfg.Init, cfg.FoundAfter)
+		if cfg.Init != (i == 0) || cfg.AutoInit != cfg.Init {
+			t.Errorf("pod %d: bootstraps: %v, automatically: %v", i, cfg.Init, cfg.AutoInit)
 		}
 		if grace := time.Duration(s.Spec.Template.Spec.Grace) * time.Second; grace <= cfg.DrainTimeout {
 			t.Errorf("the pod is killed after %v, but may drain for %v", grace, cfg.DrainTimeout)
@@ -172,9 +172,10 @@ func TestStatefulSetTakesAnOptionalStoreKey(t *testing.T) {
 func TestAutoInitRejectsContradictoryFlags(t *testing.T) {
 	t.Parallel()
 	for args, want := range map[string]string{
-		"":                                  "needs --join",
-		"--join a:1 --init":                 "replaces --init",
-		"--join a:1 --bootstrap-after 100s": "replaces --init and --bootstrap-after",
+		"":                  "needs --join",
+		"--join a:1 --init": "replaces --init",
+		"--join 127.0.0.1:1,127.0.0.1:2 --listen 127.0.0.1:3":        "does not list 127.0.0.1:3",
+		"--join 127.0.0.1:1 --listen 127.0.0.1:1 --advertise a:7001": "does not list a:7001",
 	} {
 		if _, err := parseStart(strings.Fields("--data d --auto-init " + args)...); !mentions(err, want) {
 			t.Errorf("%q: got %v, want %q", args, err, want)

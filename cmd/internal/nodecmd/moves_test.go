@@ -154,7 +154,7 @@ func TestACopyOfARunningNodesDirectoryIsRefused(t *testing.T) {
 }
 
 // loseFirstDisk kills all nodes, replaces the disk of the first, and starts it before the
-// others with its old command line.
+// others with its old command line, which has --force-init.
 func loseFirstDisk(t *testing.T) *cluster {
 	t.Helper()
 	c := threeNodes(t)
@@ -165,7 +165,6 @@ func loseFirstDisk(t *testing.T) *cluster {
 		t.Fatal(err)
 	}
 	c.everywhere()
-	c.nodes[0].flag("--bootstrap-after", "1ms")
 	c.nodes[0].log = &lockedBuffer{}
 	c.start(1)
 	c.awaitOutput(1, "initialised a new cluster")
