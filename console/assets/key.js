@@ -41,7 +41,7 @@ export function showKey(root, key, page, signal) {
         lost && [ui.notice('warn', `This key was temporary, and is gone. Its ${lost} cannot be kept.`),
           h('label.row', permanent, 'Create a permanent key, which never expires')],
         !change.delete && base.session_unknown && ui.notice('warn',
-          'The console cannot list all sessions. If this key belongs to one, writing detaches it, and it will outlive the session.')],
+          'The console cannot list all sessions. If this key belongs to one, the write is refused. A key from before the last upgrade may be detached instead.')],
       async run() {
         if (lost && !permanent.checked) {
           throw new Error('nothing was written: confirm that the key becomes permanent, or cancel');

@@ -173,7 +173,10 @@ func (n *native) write(ctx context.Context, w Write) (uint64, error) {
 		if err != nil {
 			return 0, err
 		}
-		session, _, err := n.sessionOf(ctx, current)
+		session, known, err := n.sessionOf(ctx, current)
+		if err == nil && !known {
+			err = n.refuseAttached(ctx, w.Key)
+		}
 		if err != nil {
 			return 0, err
 		}
@@ -187,6 +190,20 @@ func (n *native) write(ctx context.Context, w Write) (uint64, error) {
 		return 0, errConflict
 	}
 	return uint64(v), err
+}
+
+// refuseAttached fails for a key of a session, which a plain write would make permanent.
+func (n *native) refuseAttached(ctx context.Context, key []byte) error {
+	end := append(key[:len(key):len(key)], 0)
+	for row, err := range n.c.Scan(ctx, key, end, client.KeysOnly()) {
+		if err != nil {
+			return err
+		}
+		if row.Attached {
+			return ops.Errorf(client.ErrInvalid, "the key belongs to a session that only an administrator can find, and would outlive it: let an administrator edit it, or make it permanent with flotilla kv put")
+		}
+	}
+	return nil
 }
 
 func (n *native) writeAttached(ctx context.Context, w Write, id client.SessionID) (uint64, error) {

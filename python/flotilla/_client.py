@@ -104,11 +104,14 @@ class AsyncClient:
         timeout: float = 30.0,
     ) -> None:
         if not given("endpoints", endpoints, " for $FLOTILLA_API_ENDPOINTS"):
-            endpoints = os.environ.get("FLOTILLA_API_ENDPOINTS") or _DEFAULT_ENDPOINT
+            endpoints = os.environ.get("FLOTILLA_API_ENDPOINTS", _DEFAULT_ENDPOINT)
         listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         addresses = [address.strip() for address in listed if address.strip()]
         if not addresses:
-            raise InvalidArgument("there are no endpoints: pass the --api address of a node")
+            raise InvalidArgument(
+                "there are no endpoints: pass the --api address of a node, "
+                "or set $FLOTILLA_API_ENDPOINTS to it"
+            )
         if not 0 < timeout < math.inf:
             raise InvalidArgument(f"the timeout is {timeout}, but must be positive and finite")
         token = _token(token, cert_file)

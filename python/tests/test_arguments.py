@@ -64,6 +64,9 @@ def test_a_failed_lookup_selects_no_other_cluster_or_user(
 ) -> None:
     with pytest.raises(flotilla.InvalidArgument, match=r"^endpoints is None"):
         connect(None)
+    monkeypatch.setenv("FLOTILLA_API_ENDPOINTS", "")
+    with pytest.raises(flotilla.InvalidArgument, match="no endpoints"):
+        flotilla.Client()
     monkeypatch.delenv("FLOTILLA_TOKEN", raising=False)
     connect(token=None, cert_file=None)  # nothing takes their place
     monkeypatch.setenv("FLOTILLA_TOKEN", "of another user")

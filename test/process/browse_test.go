@@ -256,14 +256,21 @@ func checkEditedLockIsReleased(s browsed, root *client.Client) {
 	key := "app/ann/edited/line/"
 	key += s.list(key, false)[0] // the ticket
 	key += s.list(key, false)[0]
-	if _, err := s.open(false).Write(s.Context(), browse.Write{
-		Key: []byte(key), Value: []byte("edited"), Expect: s.get(key).Version,
-	}); !errors.Is(err, client.ErrInvalid) {
-		s.Errorf("an edit of a lock's key returned %v", err)
+	keys := []string{key, "app/ann/attached"}
+	_, err = session.Put(s.Context(), []byte(keys[1]), nil)
+	s.check(err)
+	for _, key := range keys {
+		if _, err := s.open(false).Write(s.Context(), browse.Write{
+			Key: []byte(key), Value: []byte("edited"), Expect: s.get(key).Version,
+		}); !errors.Is(err, client.ErrInvalid) {
+			s.Errorf("an edit of %s returned %v", key, err)
+		}
 	}
 	s.check(session.End(s.Context()))
-	if !s.get(key).Absent {
-		s.Errorf("%s has outlived its session", key)
+	for _, key := range keys {
+		if !s.get(key).Absent {
+			s.Errorf("%s has outlived its session", key)
+		}
 	}
 }
 

@@ -61,7 +61,7 @@ export class Client {
    */
   constructor(...given: [endpoints?: string | readonly string[], options?: types.ClientOptions]) {
     const [endpoints, options = {}] =
-      given.length > 0 ? given : [environment("FLOTILLA_API_ENDPOINTS") || defaultEndpoint];
+      given.length > 0 ? given : [environment("FLOTILLA_API_ENDPOINTS") ?? defaultEndpoint];
     checkOptions(options, accepted.client);
     this.#transport = new Transport(new Route(endpoints, options));
     this.#keeper = new Keeper(this.#transport);

@@ -11,17 +11,17 @@ import type { ClientOptions } from "./types.js";
 type Pems = Partial<Record<"ca" | "cert" | "key", string>>;
 
 /** Returns an environment variable. Under Deno, a program may lack the permission to read it. */
-export function environment(name: string): string {
+export function environment(name: string): string | undefined {
   try {
-    return process.env[name]?.trim() ?? "";
+    return process.env[name]?.trim();
   } catch {
-    return "";
+    return undefined;
   }
 }
 
 /** A lookup that has found no credentials must not select another user's. */
 function defaultToken(options: ClientOptions): string {
-  const token = environment("FLOTILLA_TOKEN");
+  const token = environment("FLOTILLA_TOKEN") ?? "";
   const name = ["token", "cert"].find((each) => each in options);
   if (token && name) {
     throw new InvalidArgument(

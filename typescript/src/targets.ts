@@ -182,7 +182,9 @@ export class Targets {
       return texts.filter(Boolean).map((text) => new Endpoint(text, credentials));
     });
     if (this.endpoints.length === 0) {
-      throw new InvalidArgument("there are no endpoints: pass the --api address of a node");
+      throw new InvalidArgument(
+        "there are no endpoints: pass the --api address of a node, or set $FLOTILLA_API_ENDPOINTS to it",
+      );
     }
   }
 

@@ -81,6 +81,9 @@ test("a failed lookup selects no other cluster or user", async (rig) => {
   }
   rig.connect(rig.endpoint, { token: "own", cert: undefined });
   new Client().close();
+  process.env.FLOTILLA_API_ENDPOINTS = "";
+  rig.cleanups.push(() => delete process.env.FLOTILLA_API_ENDPOINTS);
+  assert.throws(() => new Client(), /no endpoints/);
 });
 
 test("a deletion takes a prefix alone, or two sides", async ({ db }) => {
