@@ -217,6 +217,9 @@ func (f *feed) printChunk(ctx context.Context, c *history.Chunk) error {
 }
 
 func (f *feed) printRow(row rows.Row) error {
+	if row.Marks.OfLock() { // as in a watch and in the first copy
+		return nil
+	}
 	key, value := row.Key[len(f.prefix):], row.Value
 	if f.keyspace != "" && !row.Deleted {
 		entry, err := model.Decode(key, value)

@@ -1,6 +1,7 @@
 package etcdcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,8 +19,10 @@ import (
 // replaces. It fails if that may be a restore or a recovery: the keyspace then has live data, and a
 // resumed recovery would take the replacement for its own work.
 func checkLoading(ctx context.Context, a *cli.App, c *client.Client, name string) (bool, error) {
-	if s, err := keyspaces.Stat(ctx, c, name); err != nil || !s.Loading {
-		return false, err
+	// A restore or a recovery keeps the cluster offline, and its record says how to finish it.
+	s, refused := keyspaces.Stat(ctx, c, name)
+	if !s.Loading && !errors.Is(refused, client.ErrReadOnly) {
+		return false, refused
 	}
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
@@ -37,5 +40,5 @@ func checkLoading(ctx context.Context, a *cli.App, c *client.Client, name string
 	if errors.Is(err, client.ErrDenied) { // the keyspace's owner must be able to repeat an import
 		err = nil
 	}
-	return true, err
+	return s.Loading, cmp.Or(refused, err)
 }

@@ -249,7 +249,7 @@ func spanCommand(manual string, limit int, args ...string) operation {
 			return func() {
 				out := c.flotilla("", slices.Concat([]string{"kv"}, args, []string{"--prefix", prefix})...)
 				if args[0] != "count" {
-					out = fmt.Sprintln(strings.Count(out, "\n"))
+					out = fmt.Sprintln(strings.Count(out, prefix))
 				}
 				c.equal("the number of keys", out, fmt.Sprintln(n))
 			}
