@@ -30,6 +30,8 @@ type Snapshot struct {
 	Previous hlc.Timestamp
 	// Doubt is a warning that users must see, or ""; see Timeline.Doubt.
 	Doubt string
+	// Mismatched is set if the doubt is a failed verification.
+	Mismatched bool
 
 	backup  *format.Backup
 	listing *Timeline // may lack the log before Base
@@ -76,7 +78,9 @@ func (c *Catalog) find(at hlc.Timestamp) (*Snapshot, error) {
 			if err := c.Ambiguous(t, at); err != nil {
 				return nil, err
 			}
-			s.Checkpoint, s.Doubt = c.Checkpoint(), cmp.Or(t.Doubt(s.At), c.ForkWarning(t, s.At))
+			mismatch := t.Doubt(s.At)
+			s.Checkpoint, s.Mismatched = c.Checkpoint(), mismatch != ""
+			s.Doubt = cmp.Or(mismatch, c.ForkWarning(t, s.At))
 			for _, older := range c.Timelines[:i] {
 				if end := older.find(Latest); end != nil && end.At < s.At {
 					s.Previous = end.At

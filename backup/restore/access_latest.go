@@ -116,7 +116,10 @@ func (c *contents) readLatestAccess(
 	default:
 		return fmt.Errorf("%w after that moment, so it may lack later revocations of users and tokens: get the objects that flotilla backup verify lists back from a copy, or add --roll-back-access to take the users of that moment", format.ErrDamaged)
 	}
-	return c.findLastUsers(ctx, b, lost, result)
+	if err := c.findLastUsers(ctx, b, lost); err != nil {
+		return fmt.Errorf("find the last users of a removed keyspace: %w; --roll-back-access takes those of the restored moment, including any that were revoked since", err)
+	}
+	return nil
 }
 
 // users is who may use the data at one moment.
@@ -173,9 +176,9 @@ func authSpan(head string) format.Span {
 }
 
 // findLastUsers gives keyspaces the last users that they had in the restored timeline, unless their
-// authentication was off by then.
+// authentication was off by then. It fails if some of those may have been revoked later.
 func (c *contents) findLastUsers(
-	ctx context.Context, b *format.Backup, lost map[string]*keyspaceConfig, result *Result,
+	ctx context.Context, b *format.Backup, lost map[string]*keyspaceConfig,
 ) error {
 	if len(lost) == 0 {
 		return nil
@@ -184,15 +187,21 @@ func (c *contents) findLastUsers(
 	for head, config := range lost {
 		o.Spans, versions[head] = append(o.Spans, authSpan(head)), authRows(head, &config.auth)
 	}
-	end, err := locate(ctx, b.WithTimeline(c.Timeline), c.o, history.Latest)
+	b = b.WithTimeline(c.Timeline)
+	end, err := locate(ctx, b, c.o, history.Latest)
+	if err == nil && end.At < c.Checkpoint {
+		var last users
+		last, err = c.readUsers(ctx, b, false, slices.Sorted(maps.Keys(lost)))
+		for _, config := range last.configs {
+			if err == nil && config.auth.Enabled {
+				err = errors.New("it lost them after a gap in the backup")
+			}
+		}
+	}
 	if err != nil || end.At <= c.At {
 		return err
 	}
 	changes, err := end.Changes(ctx, c.At, o)
-	if errors.Is(err, history.ErrNotCovered) || err != nil && c.o.Salvage && ctx.Err() == nil {
-		result.warnf("a keyspace that was removed since returns with the users of that moment, because no later ones can be read (%v): check them", err)
-		return nil
-	}
 	if err == nil {
 		err = rows.Each(changes, func(row rows.Row) error {
 			head, _, _ := kv.CutKeyspaceKey(row.Key)
@@ -205,10 +214,7 @@ func (c *contents) findLastUsers(
 			config.auth, err = lastUsers(versions[head])
 		}
 	}
-	if err != nil {
-		return fmt.Errorf("find the last users of a removed keyspace: %w; --roll-back-access takes those of the restored moment, including any that were revoked since", err)
-	}
-	return nil
+	return err
 }
 
 // lastUsers returns the last state with any user in the versions of a keyspace's rows, or an empty

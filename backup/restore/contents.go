@@ -108,9 +108,7 @@ func readContents(
 	}
 	if result.At = c.At; c.Doubt != "" {
 		result.warnf("%s", c.Doubt)
-	}
-	if at == 0 && c.Checkpoint > c.At {
-		result.warnf("the backup goes on to %s, but only after a gap and without a base backup yet", FormatTime(c.Checkpoint))
+		result.Incomplete = result.Incomplete || c.Mismatched
 	}
 	for _, span := range c.Missing() {
 		if slices.ContainsFunc(spans, span.Overlaps) {
@@ -120,7 +118,7 @@ func readContents(
 	}
 	c.reportDamage(result)
 	o.report(Progress{Step: "reading the backup"})
-	if err = c.checkDrill(ctx, b, result); err == nil {
+	if err = c.checkLatest(ctx, b, result); err == nil {
 		err = c.read(ctx, result)
 	}
 	if err == nil && o.At != 0 {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/backup/format"
@@ -24,31 +25,37 @@ import (
 // a note. A promotion waits until its cluster's clock has passed its version, and then causes a new
 // timeline, so only a timeline above that version can descend from it.
 
-// checkDrill refuses a drill's state and warns of an outdated one, unless the user has chosen its
+// checkLatest refuses a state that may not be the newest real one, unless the user has chosen its
 // moment.
-func (c *contents) checkDrill(ctx context.Context, b *format.Backup, result *Result) error {
+func (c *contents) checkLatest(ctx context.Context, b *format.Backup, result *Result) error {
 	outdated, drill, err := b.Overwritten(ctx, c.Timeline, c.At)
 	switch c.outdated = outdated; {
 	case drill && c.o.At == 0:
 		return ops.Errorf(client.ErrConflict, "the latest state in %v is that of a drill: use the primary's backup, or after a promotion wait until flotilla health passes there; only flotilla restore --at %d reads the drill's data", b.Target(), uint64(c.At))
 	case drill:
 		result.warnf("the cluster was open for a drill at that moment, so this is not the primary's data")
-	case outdated && c.o.At == 0:
-		result.warnf("the backup's cluster has become a standby since that moment, so the other site's backup has newer data")
 	}
 	if err != nil || c.o.At != 0 {
 		return err
 	}
-	return c.warnOfPromotion(ctx, b, result)
-}
-
-// warnOfPromotion warns if the latest state is that of a primary whose standby has taken over.
-func (c *contents) warnOfPromotion(ctx context.Context, b *format.Backup, result *Result) error {
 	promotions, err := b.Promotions(ctx)
-	if c.promoted = promotions[c.Timeline]; c.promoted != 0 && !c.outdated {
-		result.warnf("a standby took over from the backup's cluster at %s, so its own backup may have newer data", FormatTime(c.promoted))
+	var why string
+	switch c.promoted = promotions[c.Timeline]; {
+	case err != nil, c.o.follows, result.Resumed:
+		// A standby makes its own checks, and an interrupted restore has fixed its moment.
+		return err
+	case c.promoted != 0:
+		why = fmt.Sprintf("a standby has taken over from its cluster as of %s; use the new primary's backup", FormatTime(c.promoted))
+	case c.outdated:
+		why = "its cluster has become a standby since; use the other site's backup"
+	case c.Checkpoint > c.At:
+		why = fmt.Sprintf("the log goes on to %s after a gap, but has no base backup yet; let the agent finish one", FormatTime(c.Checkpoint))
+	case c.Doubt != "" && !c.Mismatched:
+		why = c.Doubt
+	default:
+		return nil
 	}
-	return err
+	return ops.Errorf(client.ErrConflict, "the backup's latest state, of %s, may not be the current one: %s, or choose that state with --at %d", FormatTime(c.At), why, uint64(c.At))
 }
 
 // tookOverFrom reports whether the cluster was last promoted from the primary that wrote a state.
@@ -95,8 +102,7 @@ func (s *standby) checkLineage(ctx context.Context, c *contents) error {
 	return nil
 }
 
-// checkLineage is the same for a restore, unless the user has chosen its moment. It may replace a
-// serving primary's data with a copy's, which is how a repair returns, and can be undone.
+// checkLineage is the same for a restore, unless the user has chosen its moment.
 func (r *run) checkLineage(ctx context.Context) (err error) {
 	if r.standby != nil || !r.o.Replace || r.o.At != 0 || r.result.Resumed {
 		return nil
@@ -115,7 +121,7 @@ func (r *run) checkLineage(ctx context.Context) (err error) {
 		return ops.Errorf(client.ErrConflict, "the backup's latest state, of %s, precedes the last promotion, and may be a drill's: wait for the new primary's base backup, or choose that state with --at %d", FormatTime(r.contents.At), uint64(r.contents.At))
 	}
 	if primary {
-		r.result.warnf("the backup seems to be of a copy of this cluster: if that is a standby, this is a drill's data")
+		return ops.Errorf(client.ErrConflict, "the backup seems to be of a copy of this cluster, and may hold a standby's drill: use this cluster's own backup, or choose that state with --at %d", uint64(r.contents.At))
 	}
 	return err
 }

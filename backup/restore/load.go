@@ -58,7 +58,8 @@ func (r *run) loadKeys(ctx context.Context) error {
 	})
 	r.result.Written, r.result.Unchanged = counts.Written, counts.Unchanged
 	if r.result.Deleted = counts.Deleted; counts.Locked > 0 {
-		r.result.warnf("%s not restored, because locks or elections now use their names", humanize.Plural(counts.Locked, "key"))
+		r.result.Incomplete = true
+		r.result.warnf("%s not restored, because locks or elections now use their names: restore the prefix with --as to get the values", humanize.Plural(counts.Locked, "key"))
 	}
 	if r.o.Undelete || r.o.DryRun { // clients are served, and an undelete must keep their writes
 		r.result.Unchanged += counts.Newer

@@ -94,8 +94,8 @@ func TestAFullRestoreEndsADrill(t *testing.T) {
 	})
 }
 
-func TestARestoreFromTheOldPrimarysBackupIsNotSilent(t *testing.T) {
-	runProcedure(t, func(t *testing.T, p procedure) {
+func TestARestoreFromTheOldPrimarysBackupNeedsAMoment(t *testing.T) {
+	runProcedure(t, func(_ *testing.T, p procedure) {
 		p.promote(restore.PromoteOptions{})
 		p.put(p.b, "since the promotion")
 		var result restore.Result
@@ -106,10 +106,7 @@ func TestARestoreFromTheOldPrimarysBackupIsNotSilent(t *testing.T) {
 			})
 		}
 		p.wantFailure(restoreA(p.b, restore.Options{Replace: true}), "has taken over")
-		p.check(restoreA(p.Site("c", 1), restore.Options{}).Wait())
-		if !strings.Contains(fmt.Sprint(result.Warnings), "a standby took over") {
-			t.Errorf("the warnings are %q", result.Warnings)
-		}
+		p.wantFailure(restoreA(p.Site("c", 1), restore.Options{}), "has taken over")
 		p.check(restoreA(p.b, restore.Options{Replace: true, At: result.At}).Wait())
 	})
 }

@@ -118,6 +118,7 @@ func TestAStoredDrillNeverReplacesThePrimary(t *testing.T) {
 	runProcedure(t, func(_ *testing.T, p procedure) {
 		p.storeDrill()
 		p.wantRefusedFailback("serving primary")
+		p.wantFailure(p.restoreB(p.a, restore.Options{Replace: true}), "a copy of this cluster")
 		p.follow(p.b, p.a)
 		p.promote(restore.PromoteOptions{Primary: p.a.Client()})
 		p.wantRefusedFailback("outdated")

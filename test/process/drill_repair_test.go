@@ -331,6 +331,10 @@ func (d *drill) restoreAll(command []string) {
 					command = append(command, flag)
 				}
 			}
+			advice := regexp.MustCompile(`choose that state with (--at \d+)`)
+			if at := advice.FindStringSubmatch(r.Stderr); at != nil {
+				command = append(command, strings.Fields(at[1])...)
+			}
 			return failure(r)
 		case (r.Code != 0) != got.Incomplete || r.Code == 0 && len(got.Missing) > 0:
 			d.t.Fatalf("the exit code is %d, but the result is %+v", r.Code, got)
@@ -363,7 +367,7 @@ func (d *drill) undelete() error {
 		in := []string{"--backup", d.s3.URL(backup)}
 		r := d.run(append(d.runbook("flotilla backup history --prefix user/"), in...)...)
 		moments := regexp.MustCompile(`--at (\d+)`).FindAllStringSubmatch(r.Stdout, -1)
-		if err = failure(r); err != nil {
+		if err = failure(r); len(moments) == 0 {
 			// The backup may have ended before the deletion, and have started a new timeline after it.
 			r = d.run(append(d.runbook("flotilla backup ls"), append(in, "-o", "json")...)...)
 			var ls struct {

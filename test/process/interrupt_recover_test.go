@@ -1,6 +1,7 @@
 package process
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -83,7 +84,14 @@ func (r *recoverTrial) checkData() error {
 }
 
 func (r *recoverTrial) checkBackup(t *testing.T) {
-	wantWords(t, r.cluster.wantCode(0, "restore", "--backup", r.backup, "--out", "-"), "missed")
+	// The latest state needs its moment while the agent's new timeline has no base backup.
+	var ls struct{ Intervals []struct{ To versioned } }
+	out := r.cluster.Flotilla("backup", "ls", "--backup", r.backup, "-o", "json").Stdout
+	if err := json.Unmarshal([]byte(out), &ls); err != nil || len(ls.Intervals) == 0 {
+		t.Fatalf("the backup has %+v: %v", ls, err)
+	}
+	at := fmt.Sprint(uint64(ls.Intervals[len(ls.Intervals)-1].To.Version))
+	wantWords(t, r.cluster.wantCode(0, "restore", "--backup", r.backup, "--at", at, "--out", "-"), "missed")
 }
 
 func interruptRecover(t *testing.T) func(*testing.T) interruptTrial {

@@ -83,3 +83,63 @@ func TestVerifyFailsForTwoHistories(t *testing.T) {
 	o.expect(1, "verify", "two histories")
 	o.expect(0, "verify --timeline 0000000000000001", "OK")
 }
+
+func TestHistoryFailsIfItsListMayBeIncomplete(t *testing.T) {
+	t.Parallel()
+	o := newOfflineBackup(t)
+	o.addTimeline(o.after(100))
+	since := fmt.Sprint("--since ", uint64(o.after(100)))
+	o.expect(1, "history user/7", "Ada", "may be incomplete", since)
+	o.expect(1, "history --prefix user/", `"user/7"`, "may be incomplete", since)
+	o.expect(1, "history user/8", "cannot tell")
+	o.expect(1, "history --prefix b/", "cannot tell")
+	o.expect(0, "history user/9 "+since)
+	o.expect(0, "history user/9 --limit 1")
+	o.expect(3, "history --prefix user/ "+since)
+
+	o = newOfflineBackup(t)
+	_, err := o.backup.WriteLog(t.Context(), 1, o.after(70), o.after(90), rows.FromSlice(nil))
+	o.check(err)
+	o.expect(1, "history --prefix user/", `"user/7"`, "may be incomplete", "is missing")
+}
+
+func TestALatestStateThatMayBeOutdatedNeedsItsMoment(t *testing.T) {
+	t.Parallel()
+	for cause, change := range map[string]func(*offlineBackup) error{
+		"has taken over": func(o *offlineBackup) error {
+			return o.backup.WritePromotion(t.Context(), 1, o.after(50))
+		},
+		"has become a standby": func(o *offlineBackup) error {
+			return o.backup.WriteNote(t.Context(), format.Overwrite{Timeline: 1, End: o.after(60)})
+		},
+		"after a gap": func(o *offlineBackup) error {
+			from := o.after(100)
+			_, err := o.backup.WriteLog(t.Context(), format.Timeline(from), from, from+1, rows.FromSlice(nil))
+			return err
+		},
+		"not by a copy": func(o *offlineBackup) error {
+			fork := format.Fork{Timeline: 1, Agreed: o.start, End: o.after(30)}
+			return o.backup.WriteNote(t.Context(), fork)
+		},
+	} {
+		o := newOfflineBackup(t)
+		o.check(change(o))
+		at := fmt.Sprint("--at ", uint64(o.after(60)))
+		o.expect(4, "restore --out -", cause, at)
+		o.expect(0, "restore --out - "+at, "OK  wrote the native keys")
+	}
+}
+
+func TestAMomentThatFailedItsVerificationIsIncomplete(t *testing.T) {
+	t.Parallel()
+	o := newOfflineBackup(t)
+	parts, err := o.backup.WriteParts(t.Context(), 1, format.AllKeys(), o.after(30), rows.FromSlice(nil))
+	o.check(err)
+	base, err := o.backup.WriteBase(t.Context(), 1, parts)
+	o.check(err)
+	mark := format.Mark{Base: base.Name, State: format.Mismatched, At: o.after(60)}
+	o.check(o.backup.WriteMark(t.Context(), mark))
+	o.expect(1, "restore --out -", "INCOMPLETE", "differed from the log")
+	o.expect(1, fmt.Sprint("restore --out - --at ", uint64(o.after(10))), "INCOMPLETE")
+	o.expect(0, fmt.Sprint("restore --out - --at ", uint64(o.start)))
+}

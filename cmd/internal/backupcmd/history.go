@@ -105,14 +105,11 @@ func (h *keyHistory) run(ctx context.Context, b *format.Backup) error {
 	if err != nil {
 		return err
 	}
-	if in := c.Intervals(); len(in) > 1 && h.from < in[len(in)-1].From {
-		h.app.Logf("warning: the backup has gaps, and does not know the changes in them (see flotilla backup ls)")
-	}
 	if h.prefix {
 		return h.listDeletions(ctx, b, c)
 	}
 	damage := firstDamage(c, h.from)
-	count, deleted := 0, false
+	count, deleted, searched := 0, false, h.from
 	for row, err := range c.Versions(ctx, b, h.internalKey, h.from) {
 		if errors.Is(err, format.ErrDamaged) {
 			damage = cmp.Or(damage, err)
@@ -126,13 +123,14 @@ func (h *keyHistory) run(ctx context.Context, b *format.Backup) error {
 		}
 		if count++; count == h.limit {
 			h.app.Logf("stopped after %s; --limit 0 prints all", humanize.Plural(count, "version"))
+			searched = row.Timestamp
 			break
 		}
 	}
 	if deleted && h.keyspace == "" && !h.app.IsJSON() {
 		h.app.Logf("note: to undo the deletion of a whole prefix, take the moment from flotilla backup history --prefix")
 	}
-	switch {
+	switch damage = cmp.Or(damage, gapAfter(c, searched)); {
 	case damage != nil && count == 0:
 		return fmt.Errorf("cannot tell whether %q has a version: %w", h.key, damage)
 	case damage != nil:
@@ -152,6 +150,25 @@ func firstDamage(c *history.Catalog, from hlc.Timestamp) error {
 		}
 	}
 	return nil
+}
+
+// gapAfter returns an error if the backup lacks the changes of a period after a timestamp.
+func gapAfter(c *history.Catalog, from hlc.Timestamp) error {
+	in := c.Intervals()
+	if len(in) == 0 {
+		return nil
+	}
+	last := in[len(in)-1]
+	resumes := last.From
+	if newest := c.Timelines[len(c.Timelines)-1].ID; newest != last.Timeline {
+		resumes = hlc.Timestamp(newest) // it has no base backup yet
+	} else if len(in) == 1 {
+		return nil
+	}
+	if from >= resumes {
+		return nil
+	}
+	return fmt.Errorf("the backup has gaps, which flotilla backup ls shows; --since %d searches only after them", uint64(resumes))
 }
 
 // print writes one version at once, because the next may take long to find.

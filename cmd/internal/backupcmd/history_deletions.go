@@ -47,11 +47,9 @@ func (h *keyHistory) listDeletions(
 	if err != nil {
 		return err
 	}
-	switch damage = cmp.Or(damage, firstDamage(c, h.from)); {
+	switch damage = cmp.Or(damage, firstDamage(c, h.from), gapAfter(c, h.from)); {
 	case damage != nil && total == 0:
 		return fmt.Errorf("cannot tell whether keys with the prefix %q were deleted: %w", h.key, damage)
-	case damage != nil:
-		h.app.Logf("warning: this list may be incomplete: %v", damage)
 	case total == 0:
 		return fmt.Errorf("%w: the backup has no deletion of keys with the prefix %q in the searched period; flotilla backup ls shows where it ends", client.ErrNotFound, h.key)
 	}
@@ -59,7 +57,10 @@ func (h *keyHistory) listDeletions(
 		h.app.Logf("showing the largest %d of %s; see --limit and --since", limit, humanize.Plural(total, "deletion"))
 	}
 	slices.SortFunc(list, func(a, b history.Deletion) int { return cmp.Compare(b.From, a.From) })
-	return h.printDeletions(list)
+	if err := h.printDeletions(list); err != nil || damage == nil {
+		return err
+	}
+	return fmt.Errorf("this list may be incomplete: %w", damage)
 }
 
 func (h *keyHistory) printDeletions(list []history.Deletion) error {

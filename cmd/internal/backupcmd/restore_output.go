@@ -165,6 +165,8 @@ func (r *restorer) print(s *restore.Result, took time.Duration) error {
 	what := fmt.Sprintf("%v as of %s", r.o.Scope, restore.FormatTime(s.At))
 	if r.o.Undelete {
 		what = fmt.Sprintf("the keys with %v that were deleted after %s", r.o.Scope, restore.FormatTime(s.At))
+	} else if r.out != "" && r.o.Everything() {
+		what = "the native keys as of " + restore.FormatTime(s.At)
 	}
 	verdict := "OK"
 	if !s.Complete() {

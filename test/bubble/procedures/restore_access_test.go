@@ -105,3 +105,18 @@ func TestARestoreNeverReopensAccess(t *testing.T) {
 		a.wantUsers("opened:", "revoked: eve root")
 	})
 }
+
+func TestAKeyspaceWhoseLastUsersAreUnknownNeedsTheFlag(t *testing.T) {
+	at(t, 0, func(w *world) {
+		a := w.cluster("a", 1).withBackup()
+		a.setUsers("removed", "eve", "root")
+		then := a.put("then", "k")
+		a.backUp()
+		a.setUsers("removed", "root")
+		a.run("etcd", "rm", "removed")
+		a.run("backup", "run", a.flag(), "--once", "--every", "1h", "--new-timeline")
+		a.refuse("--keyspace removed --at", then, "--roll-back-access")
+		a.restore("--keyspace removed --roll-back-access --at", then)
+		a.wantUsers("removed: eve root")
+	})
+}

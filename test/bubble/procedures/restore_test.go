@@ -44,6 +44,13 @@ func (b backedUp) restore(flags ...any) string {
 	return b.run(append([]string{"restore", b.flag()}, strings.Fields(fmt.Sprintln(flags...))...)...)
 }
 
+// refuse runs a restore that must fail with the given words.
+func (b backedUp) refuse(flags string, moment uint64, words string) {
+	b.t.Helper()
+	args := append([]string{"restore", b.flag()}, strings.Fields(fmt.Sprintln(flags, moment))...)
+	b.wantText(fmt.Sprint(b.start(args...).Wait()), words)
+}
+
 // restoreUntil runs a restore, and calls at for each step until it returns true, which cancels it.
 func (b backedUp) restoreUntil(o restore.Options, at func(restore.Progress) bool) error {
 	return b.Go("restore", nil, func(ctx context.Context, tool bubble.Tool) error {
@@ -256,6 +263,23 @@ func TestOnlyAFullRestoreTouchesLocks(t *testing.T) {
 		if keys := c.run("kv", "scan"); strings.Contains(keys, "released") {
 			w.t.Errorf("the keys of a lock have become data:\n%s", keys)
 		}
+	})
+}
+
+func TestAKeyThatALockHasDisplacedMakesARestoreIncomplete(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c, ctx := w.cluster("a", 1).withBackup(), w.t.Context()
+		then := c.put("then", "a/1", "a/job/line")
+		c.run("kv", "del", "--prefix", "a/")
+		session, err := c.Client().NewSession(ctx, time.Minute)
+		w.must(err)
+		_, err = recipes.NewMutex(c.Client(), []byte("a/job")).Lock(ctx, session)
+		w.must(err)
+		c.backUp()
+		c.refuse("--prefix a/ --replace --at", then, "the restored data is incomplete")
+		c.restore("--prefix a/ --abandon")
+		c.restore("--prefix a/ --as b/ --at", then)
+		w.wantText(c.get("b/job/line"), "then")
 	})
 }
 
