@@ -209,7 +209,8 @@ func TestNewPrimaryRefusesVersionsOfTheLostHistory(t *testing.T) {
 
 		url := ip + APIPort + "/v1/"
 		x.want("a cursor", x.send("GET", url+"keys?cursor="+lost.Cursor, "")(), "VERSION_TOO_OLD")
-		for cluster, want := range map[string]string{old: "200", "": "304", "site-a": "400"} {
+		x.want("an ETag alone", x.send("GET", url+"keys/k", "", "If-None-Match", fmt.Sprint(own))(), "304")
+		for cluster, want := range map[string]string{old: "200", "": "400", "site-a": "400"} {
 			x.want("an ETag", x.send("GET", url+"keys/k", "",
 				"If-None-Match", fmt.Sprint(own), "Flotilla-Cluster", cluster)(), want)
 		}
