@@ -202,9 +202,11 @@ const file_proto_adminpb_upgrade_proto_rawDesc = "" +
 	"\x0eoldest_release\x18\x02 \x01(\tR\roldestRelease\"\x12\n" +
 	"\x10OpenUsersRequest\"&\n" +
 	"\x0eOpenUsersReply\x12\x14\n" +
-	"\x05users\x18\x01 \x03(\tR\x05users2\xa4\x01\n" +
+	"\x05users\x18\x01 \x03(\tR\x05users2U\n" +
 	"\aUpgrade\x12J\n" +
-	"\bFinalize\x12\x1f.flotilla.admin.FinalizeRequest\x1a\x1d.flotilla.admin.FinalizeReply\x12M\n" +
+	"\bFinalize\x12\x1f.flotilla.admin.FinalizeRequest\x1a\x1d.flotilla.admin.FinalizeReply2[\n" +
+	"\n" +
+	"OpenAccess\x12M\n" +
 	"\tOpenUsers\x12 .flotilla.admin.OpenUsersRequest\x1a\x1e.flotilla.admin.OpenUsersReplyB/Z-github.com/flotilla-kv/flotilla/proto/adminpbb\x06proto3"
 
 var (
@@ -228,9 +230,9 @@ var file_proto_adminpb_upgrade_proto_goTypes = []any{
 }
 var file_proto_adminpb_upgrade_proto_depIdxs = []int32{
 	0, // 0: flotilla.admin.Upgrade.Finalize:input_type -> flotilla.admin.FinalizeRequest
-	2, // 1: flotilla.admin.Upgrade.OpenUsers:input_type -> flotilla.admin.OpenUsersRequest
+	2, // 1: flotilla.admin.OpenAccess.OpenUsers:input_type -> flotilla.admin.OpenUsersRequest
 	1, // 2: flotilla.admin.Upgrade.Finalize:output_type -> flotilla.admin.FinalizeReply
-	3, // 3: flotilla.admin.Upgrade.OpenUsers:output_type -> flotilla.admin.OpenUsersReply
+	3, // 3: flotilla.admin.OpenAccess.OpenUsers:output_type -> flotilla.admin.OpenUsersReply
 	2, // [2:4] is the sub-list for method output_type
 	0, // [0:2] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
@@ -251,7 +253,7 @@ func file_proto_adminpb_upgrade_proto_init() {
 			NumEnums:      0,
 			NumMessages:   4,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_proto_adminpb_upgrade_proto_goTypes,
 		DependencyIndexes: file_proto_adminpb_upgrade_proto_depIdxs,

@@ -21,8 +21,7 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Upgrade_Finalize_FullMethodName  = "/flotilla.admin.Upgrade/Finalize"
-	Upgrade_OpenUsers_FullMethodName = "/flotilla.admin.Upgrade/OpenUsers"
+	Upgrade_Finalize_FullMethodName = "/flotilla.admin.Upgrade/Finalize"
 )
 
 // UpgradeClient is the client API for Upgrade service.
@@ -35,9 +34,6 @@ type UpgradeClient interface {
 	// and changes nothing, if any node does not support that version, or if a cluster with
 	// certificates has no access list. Repeating it is harmless.
 	Finalize(ctx context.Context, in *FinalizeRequest, opts ...grpc.CallOption) (*FinalizeReply, error)
-	// OpenUsers returns the users who have called this node since its start, while the cluster had no
-	// access list.
-	OpenUsers(ctx context.Context, in *OpenUsersRequest, opts ...grpc.CallOption) (*OpenUsersReply, error)
 }
 
 type upgradeClient struct {
@@ -58,16 +54,6 @@ func (c *upgradeClient) Finalize(ctx context.Context, in *FinalizeRequest, opts 
 	return out, nil
 }
 
-func (c *upgradeClient) OpenUsers(ctx context.Context, in *OpenUsersRequest, opts ...grpc.CallOption) (*OpenUsersReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(OpenUsersReply)
-	err := c.cc.Invoke(ctx, Upgrade_OpenUsers_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // UpgradeServer is the server API for Upgrade service.
 // All implementations must embed UnimplementedUpgradeServer
 // for forward compatibility.
@@ -78,9 +64,6 @@ type UpgradeServer interface {
 	// and changes nothing, if any node does not support that version, or if a cluster with
 	// certificates has no access list. Repeating it is harmless.
 	Finalize(context.Context, *FinalizeRequest) (*FinalizeReply, error)
-	// OpenUsers returns the users who have called this node since its start, while the cluster had no
-	// access list.
-	OpenUsers(context.Context, *OpenUsersRequest) (*OpenUsersReply, error)
 	mustEmbedUnimplementedUpgradeServer()
 }
 
@@ -93,9 +76,6 @@ type UnimplementedUpgradeServer struct{}
 
 func (UnimplementedUpgradeServer) Finalize(context.Context, *FinalizeRequest) (*FinalizeReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Finalize not implemented")
-}
-func (UnimplementedUpgradeServer) OpenUsers(context.Context, *OpenUsersRequest) (*OpenUsersReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method OpenUsers not implemented")
 }
 func (UnimplementedUpgradeServer) mustEmbedUnimplementedUpgradeServer() {}
 func (UnimplementedUpgradeServer) testEmbeddedByValue()                 {}
@@ -136,24 +116,6 @@ func _Upgrade_Finalize_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Upgrade_OpenUsers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(OpenUsersRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(UpgradeServer).OpenUsers(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Upgrade_OpenUsers_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(UpgradeServer).OpenUsers(ctx, req.(*OpenUsersRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Upgrade_ServiceDesc is the grpc.ServiceDesc for Upgrade service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -165,9 +127,117 @@ var Upgrade_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Finalize",
 			Handler:    _Upgrade_Finalize_Handler,
 		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "proto/adminpb/upgrade.proto",
+}
+
+const (
+	OpenAccess_OpenUsers_FullMethodName = "/flotilla.admin.OpenAccess/OpenUsers"
+)
+
+// OpenAccessClient is the client API for OpenAccess service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// OpenAccess is for the node that finalizes. It is a service of its own, because a new method would
+// break the programs that implement Upgrade's generated interfaces.
+type OpenAccessClient interface {
+	// OpenUsers returns the users who have called this node since its start, while the cluster had no
+	// access list.
+	OpenUsers(ctx context.Context, in *OpenUsersRequest, opts ...grpc.CallOption) (*OpenUsersReply, error)
+}
+
+type openAccessClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewOpenAccessClient(cc grpc.ClientConnInterface) OpenAccessClient {
+	return &openAccessClient{cc}
+}
+
+func (c *openAccessClient) OpenUsers(ctx context.Context, in *OpenUsersRequest, opts ...grpc.CallOption) (*OpenUsersReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(OpenUsersReply)
+	err := c.cc.Invoke(ctx, OpenAccess_OpenUsers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// OpenAccessServer is the server API for OpenAccess service.
+// All implementations must embed UnimplementedOpenAccessServer
+// for forward compatibility.
+//
+// OpenAccess is for the node that finalizes. It is a service of its own, because a new method would
+// break the programs that implement Upgrade's generated interfaces.
+type OpenAccessServer interface {
+	// OpenUsers returns the users who have called this node since its start, while the cluster had no
+	// access list.
+	OpenUsers(context.Context, *OpenUsersRequest) (*OpenUsersReply, error)
+	mustEmbedUnimplementedOpenAccessServer()
+}
+
+// UnimplementedOpenAccessServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedOpenAccessServer struct{}
+
+func (UnimplementedOpenAccessServer) OpenUsers(context.Context, *OpenUsersRequest) (*OpenUsersReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method OpenUsers not implemented")
+}
+func (UnimplementedOpenAccessServer) mustEmbedUnimplementedOpenAccessServer() {}
+func (UnimplementedOpenAccessServer) testEmbeddedByValue()                    {}
+
+// UnsafeOpenAccessServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to OpenAccessServer will
+// result in compilation errors.
+type UnsafeOpenAccessServer interface {
+	mustEmbedUnimplementedOpenAccessServer()
+}
+
+func RegisterOpenAccessServer(s grpc.ServiceRegistrar, srv OpenAccessServer) {
+	// If the following call panics, it indicates UnimplementedOpenAccessServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&OpenAccess_ServiceDesc, srv)
+}
+
+func _OpenAccess_OpenUsers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(OpenUsersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(OpenAccessServer).OpenUsers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: OpenAccess_OpenUsers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(OpenAccessServer).OpenUsers(ctx, req.(*OpenUsersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// OpenAccess_ServiceDesc is the grpc.ServiceDesc for OpenAccess service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var OpenAccess_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "flotilla.admin.OpenAccess",
+	HandlerType: (*OpenAccessServer)(nil),
+	Methods: []grpc.MethodDesc{
 		{
 			MethodName: "OpenUsers",
-			Handler:    _Upgrade_OpenUsers_Handler,
+			Handler:    _OpenAccess_OpenUsers_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -91,6 +91,7 @@ type Service struct {
 	adminpb.UnimplementedCopiesServer
 	adminpb.UnimplementedBackupsServer
 	adminpb.UnimplementedUpgradeServer
+	adminpb.UnimplementedOpenAccessServer
 	adminpb.UnimplementedQuotasServer
 	adminpb.UnimplementedRevocationsServer
 
@@ -123,6 +124,7 @@ func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterCopiesServer(g, a)
 	adminpb.RegisterBackupsServer(g, a)
 	adminpb.RegisterUpgradeServer(g, a)
+	adminpb.RegisterOpenAccessServer(g, a)
 	adminpb.RegisterQuotasServer(g, a)
 	adminpb.RegisterRevocationsServer(g, a)
 }

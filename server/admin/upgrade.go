@@ -70,7 +70,7 @@ func (a *Service) allOpenUsers(ctx context.Context) []string {
 			conn, err := a.cfg.Router.Conn(ids.NodeID(peer.GetNodeId()))
 			if err == nil {
 				request := &adminpb.OpenUsersRequest{}
-				replies[i], err = adminpb.NewUpgradeClient(conn).OpenUsers(ctx, request)
+				replies[i], err = adminpb.NewOpenAccessClient(conn).OpenUsers(ctx, request)
 			}
 			return err
 		})
