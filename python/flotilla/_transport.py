@@ -83,6 +83,7 @@ class Transport:
         lane: Lane = "call",
         batcher: Batcher | None = None,
         clock: RetryClock | None = None,
+        in_doubt: set[object] | None = None,
     ) -> Json:
         """Send a request, and return the response with its "cluster". See Call for the options."""
         seconds = self.timeout if timeout is None else max(timeout, 0.01)
@@ -102,9 +103,10 @@ class Transport:
                 lone, batcher = batcher, None
                 lone.calls += 1
         if batcher:
-            response = await batcher.call(
-                Part(path, request, seconds, queued, writes, cluster, clock, of_lock)
-            )
+            part = Part(path, request, seconds, queued, writes, cluster, clock, of_lock)
+            if in_doubt is not None:
+                part.in_doubt = in_doubt
+            response = await batcher.call(part)
         else:
             try:
                 response = await send_plain(
@@ -121,6 +123,7 @@ class Transport:
                     headers=headers,
                     cluster=cluster,
                     of_lock=of_lock,
+                    in_doubt=in_doubt,
                 )
             finally:
                 if lone:
@@ -254,6 +257,7 @@ class Transport:
             attempt = {**request, "request_id": os.urandom(16).hex(), "issued": issued}
             if self.route.single_use:
                 attempt["single_use_id"] = True
+            in_doubt: set[object] = set()
             try:
                 response = await self.call(
                     "commit",
@@ -266,18 +270,21 @@ class Transport:
                     lane=lane,
                     batcher=batcher,
                     clock=clock,
+                    in_doubt=in_doubt,
                 )
             except RequestAborted as error:
                 if clock.now() + pause + MIN_RETRY_SECONDS >= deadline:
                     raise
                 log.info("commit is retried with a new request ID: %s", error)
             except BaseException as cause:
-                if ordered_by and not isinstance(cause, Error):
+                if ordered_by and in_doubt and not isinstance(cause, Error):
                     repeat: Repeat = functools.partial(self._repeat, attempt, issuer)
                     ordered_by.note_interrupted(request["writes"][0]["key"], repeat, cause)
                 raise
             else:
                 self._note_version(response["version"], response["cluster"], asked)
+                if ordered_by and ordered_by.cancelled:  # repeating one could now undo this write
+                    ordered_by.cancelled.pop(request["writes"][0]["key"], None)
                 return int(response["version"])
             await self.runtime.wait(pause)  # the node's clock may be behind that of a new leader
             pause = min(2 * pause + 0.005, MAX_PAUSE_SECONDS)

@@ -67,6 +67,7 @@ def test_a_failed_lookup_selects_no_other_cluster_or_user(
     monkeypatch.setenv("FLOTILLA_API_ENDPOINTS", "")
     with pytest.raises(flotilla.InvalidArgument, match="no endpoints"):
         flotilla.Client()
+    monkeypatch.delenv("FLOTILLA_API_ENDPOINTS")
     monkeypatch.delenv("FLOTILLA_TOKEN", raising=False)
     connect(token=None, cert_file=None)  # nothing takes their place
     monkeypatch.setenv("FLOTILLA_TOKEN", "of another user")

@@ -290,6 +290,28 @@ def test_a_cancelled_write_does_not_block_its_key(gateway: Gateway, woken: bool)
     run(test, gateway.address)
 
 
+async def put_in_vain(db: AsyncClient, key: str) -> None:
+    with pytest.raises(flotilla.TooLarge):
+        await db.put(key, b"v" * (9 << 20))
+
+
+def test_a_cancelled_write_that_was_not_sent_never_is(
+    flotilla_node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flotilla._asyncio_batch._CANCELLED_SECONDS", NEVER)
+
+    async def test(db: AsyncClient) -> None:
+        await db.put("k", "1")
+        calls = [asyncio.ensure_future(call) for call in (db.get("other"), db.delete("k"))]
+        await asyncio.sleep(0)  # the deletion waits for a batch
+        calls[1].cancel()
+        await asyncio.wait(calls)
+        await put_in_vain(db, "k")
+        assert await db.get("k") == b"1"
+
+    run(test, flotilla_node.endpoint)
+
+
 @pytest.mark.parametrize("later", ["put", "delete", "add"])
 def test_a_cancelled_write_that_arrives_late_does_not_undo_an_overwrite(
     relay: Relay, flotilla_node: Node, monkeypatch: pytest.MonkeyPatch, later: str
@@ -308,6 +330,8 @@ def test_a_cancelled_write_that_arrives_late_does_not_undo_an_overwrite(
         cancelled.cancel()
         if later == "add":  # a repetition would give the cancelled write a lasting effect
             assert await db.increment("k") == 1
+            await put_in_vain(db, "k")
+            assert await db.get("k") == b"1"
             return
         await (db.put("k", "2") if later == "put" else db.delete("k"))
         host, port = flotilla_node.endpoint.split(":")

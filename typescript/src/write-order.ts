@@ -262,6 +262,7 @@ export class WriteOrder {
       const onAbort = (repeat: Repeat): void => this.#noteAborted(key, repeat);
       const version = await this.transport.commit(context, request, "", timeoutMs, onAbort);
       writes.progressAt = now();
+      this.#aborted.delete(key); // repeating one could now undo this write
       return version;
     } catch (error) {
       if (isTimeout(error)) writes.timeout = error;

@@ -154,17 +154,28 @@ test("a write that waits for an earlier one can be aborted, and is then not sent
 });
 
 test("an aborted write that arrives late does not undo an overwrite", async (rig) => {
+  const error = { code: "TOO_LARGE", message: "too large", maybe_applied: false };
+  const tooLarge = JSON.stringify({ error });
   for (const [key, later, wanted] of [
     ["put", (db) => db.put("put", "2"), "2"],
     ["delete", (db) => db.delete("delete"), undefined],
     // A repetition would give the aborted write a lasting effect.
-    ["add", async (db) => assert.equal(await db.increment("add"), 1n), "10"],
+    [
+      "add",
+      async (db) => {
+        assert.equal(await db.increment("add"), 1n);
+        await assert.rejects(db.put("add", new Uint8Array(1000)), /too large/);
+        assert.equal(await textOf(rig.db, "add"), "1");
+      },
+      "10",
+    ],
   ]) {
     const delayed = gate();
     const proxy = await rig.server(async (path, message, response) => {
       const request = { method: "POST", body: JSON.stringify(message) };
       const forward = async () => (await fetch(`http://${rig.endpoint}${path}`, request)).text();
       if (message.writes && !delayed.forward) delayed.resolve((delayed.forward = forward));
+      else if (request.body.length > 1000) response.writeHead(413).end(tooLarge);
       else response.end(await forward());
     });
     const [db, controller] = [rig.connect(proxy, { timeoutMs: 3_600_000 }), new AbortController()];
