@@ -49,9 +49,7 @@ func (c *contents) checkLatest(ctx context.Context, b *format.Backup, result *Re
 	case c.outdated:
 		why = "its cluster has become a standby since; use the other site's backup"
 	case c.Checkpoint > c.At:
-		why = fmt.Sprintf("the log goes on to %s after a gap, but has no base backup yet; let the agent finish one", FormatTime(c.Checkpoint))
-	case c.Doubt != "" && !c.Mismatched:
-		why = c.Doubt
+		why = fmt.Sprintf("the log goes on to %s after a gap, but has no base backup yet; if the cluster still runs, let the agent finish one", FormatTime(c.Checkpoint))
 	default:
 		return nil
 	}

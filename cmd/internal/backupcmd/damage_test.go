@@ -117,10 +117,6 @@ func TestALatestStateThatMayBeOutdatedNeedsItsMoment(t *testing.T) {
 			_, err := o.backup.WriteLog(t.Context(), format.Timeline(from), from, from+1, rows.FromSlice(nil))
 			return err
 		},
-		"not by a copy": func(o *offlineBackup) error {
-			fork := format.Fork{Timeline: 1, Agreed: o.start, End: o.after(30)}
-			return o.backup.WriteNote(t.Context(), fork)
-		},
 	} {
 		o := newOfflineBackup(t)
 		o.check(change(o))
