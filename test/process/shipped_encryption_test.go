@@ -33,7 +33,8 @@ func TestShippedPackageConvertsAClusterAndRotatesItsKeysUnderSystemd(t *testing.
 	ids := map[int]string{1: createdKeyID(t, g.on(1, setUp))}
 	invitation := g.on(1, install[1])
 	for i := 2; i <= 3; i++ {
-		g.on(i, install[0]+joining(t, n, install[2], &machine{address: n.address(i, "", "")}, invitation))
+		const plain = "echo FLOTILLA_ALLOW_UNENCRYPTED=true >>/etc/flotilla/node.env\n"
+		g.on(i, install[0]+plain+joining(t, n, install[2], &machine{address: n.address(i, "", "")}, invitation))
 	}
 	g.on(1, install[3]+"flotilla kv put secret plaintext-marker\n"+steadyWrites)
 	wantWords(t, g.on(1, retrying("flotilla status -o json | grep '\"unencrypted\"'")), "unencrypted")
