@@ -30,6 +30,7 @@
 //	tenure.go     renews the record while this agent owns it; flushes and releases at the end
 //	log.go        extends the log from the watch, or by export when it has fallen behind
 //	pause.go      keeps the log from ending inside a full restore or a recovery
+//	load*.go      notes the partial restores and bulk imports
 //	drill.go      keeps a standby's copy and its drills out of the backup
 //	mode.go       flushes when writes have stopped; takes the cluster offline after a promotion
 //	notes.go      notes where a demoted cluster's writes end, and its revoked certificates

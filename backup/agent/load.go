@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -19,6 +20,18 @@ type loadNotes struct {
 	last *format.Load // nil until it has been read
 	// listed is what last lists. It is nil unless this tenure has written it.
 	listed []format.Loading
+	// history has what the log has shown of the markers.
+	history loadHistory
+}
+
+func loadsOf(markers []record.Restore) (loads []format.Loading) {
+	for _, m := range markers {
+		if l, ok := m.PartialLoad(); ok {
+			loads = append(loads,
+				format.Loading{Prefix: l.Destination, Began: l.Began, Closed: m.Closed})
+		}
+	}
+	return loads
 }
 
 // noteLoads brings the note up to date with markers that were just read. Call it before the log may
@@ -27,14 +40,7 @@ type loadNotes struct {
 func (t *tenure) noteLoads(ctx context.Context, markers []record.Restore) {
 	ctx, cancel := context.WithTimeout(ctx, targetTimeout)
 	defer cancel()
-	var loads []format.Loading
-	for _, m := range markers {
-		if l, ok := m.PartialLoad(); ok {
-			loads = append(loads,
-				format.Loading{Prefix: l.Destination, Began: l.Began, Closed: m.Closed})
-		}
-	}
-	if err := t.updateLoadNote(ctx, loads); err != nil {
+	if err := t.updateLoadNote(ctx, loadsOf(markers)); err != nil {
 		t.Logger.Debug("cannot note whether a load is unfinished", "error", err)
 	}
 }
@@ -52,8 +58,9 @@ func (t *tenure) updateLoadNote(ctx context.Context, loads []format.Loading) err
 			n.last = &all[len(all)-1]
 		}
 	}
+	loads, ended := n.history.complete(loads)
 	old := *n.last
-	if open := old.Sequence != 0 && old.To == 0; open == (loads != nil) &&
+	if open := old.Sequence != 0 && old.To == 0; open == (loads != nil) && ended == 0 &&
 		slices.EqualFunc(n.listed, loads, format.Loading.Equal) {
 		return nil
 	}
@@ -71,10 +78,14 @@ func (t *tenure) updateLoadNote(ctx context.Context, loads []format.Loading) err
 		if checkpoint := read(t, &t.checkpoint); !old.Unfinished(checkpoint) {
 			next.From = checkpoint
 		}
+		for _, l := range loads { // the log may be past the start of one that no read has found
+			next.From = min(next.From, cmp.Or(l.Began, next.From))
+		}
 		err = t.Backup.WriteLoad(ctx, next, format.LoadList{Seen: now, Loads: loads})
 	}
 	if err == nil {
 		n.last, n.listed = &next, loads
+		n.history.forget(ended)
 		// Or the latest state of an idle cluster would seem to be inside a load that has ended.
 		t.update(func() { t.wanted = max(t.wanted, now) })
 		t.wakeLog.Give()

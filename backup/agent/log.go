@@ -17,6 +17,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/rows"
 	"github.com/flotilla-kv/flotilla/internal/signal"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
+	"github.com/flotilla-kv/flotilla/placement/meta"
 )
 
 // logTick is how often the log writer is polled while the resolved timestamp does not advance.
@@ -95,7 +96,7 @@ func (t *tenure) catchUp(ctx context.Context) error {
 				return err
 			}
 		}
-		changes := storedRows{export(from)}
+		changes := storedRows{t.notingLoads(ctx, export(from))}
 		defer changes.Close() //nolint:errcheck // never fails
 		file, err := t.storeLog(ctx, from, to, changes)
 		if err != nil {
@@ -205,8 +206,12 @@ func (f *follower) add(b core.Batch) error {
 		f.wakeAdmit.Give()
 	}
 	for i := range b.Changes {
-		if c := &b.Changes[i]; c.Version > f.lastData && isData(c.Key) {
+		c := &b.Changes[i]
+		if c.Version > f.lastData && isData(c.Key) {
 			f.lastData = c.Version
+		}
+		if string(c.Key) == meta.BackupsKey {
+			f.loadNotes.history.add(decodeLoads(c.Version, c.Value))
 		}
 	}
 	f.writer.Add(core.Batch{Changes: b.Changes})

@@ -40,8 +40,8 @@ type Loading struct {
 	Began hlc.Timestamp `json:"began"`
 	// Closed is set for a restore that kept clients away from the keys.
 	Closed bool `json:"closed,omitempty"`
-	// Ended is above all of its writes, perhaps by far. Only UnfinishedLoads sets it.
-	Ended hlc.Timestamp `json:"-"`
+	// Ended is above all of its writes, perhaps by far. In a note, it is 0 for a load that goes on.
+	Ended hlc.Timestamp `json:"ended,omitempty"`
 }
 
 // Equal reports whether two loads are the same.
@@ -56,8 +56,8 @@ type LoadList struct {
 	Loads []Loading     `json:"loads"`
 }
 
-// maxLoadListBytes is enough for a marker with the longest prefix in each of a cluster's records.
-const maxLoadListBytes = 1 << 20
+// maxLoadListBytes is enough for the loads of a day, at one a second.
+const maxLoadListBytes = 16 << 20
 
 // WriteLoad stores a note that has no To.
 func (b *Backup) WriteLoad(ctx context.Context, note Load, list LoadList) error {
@@ -112,8 +112,8 @@ func (b *Backup) UnfinishedLoads(
 	}
 	end := hlc.MaxTimestamp // of the loads that only earlier notes list
 	add := func(l Loading, from hlc.Timestamp) {
-		l.Began, l.Ended = max(l.Began, from), end
-		if l.Began < at && !slices.ContainsFunc(loads, l.Equal) &&
+		l.Began, l.Ended = max(l.Began, from), min(cmp.Or(l.Ended, end), end)
+		if l.Began < at && at < l.Ended && !slices.ContainsFunc(loads, l.Equal) &&
 			(bytes.HasPrefix(l.Prefix, prefix) || bytes.HasPrefix(prefix, l.Prefix)) {
 			loads = append(loads, l)
 		}

@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/placement/meta"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 )
 
 // Load is the part of a Restore.State, in JSON, that says which keys are only partly written.
@@ -17,6 +19,15 @@ type Load struct {
 
 // NotLoading is the Load.Began of a marker whose keys are whole.
 const NotLoading = hlc.MaxTimestamp
+
+// DecodeMarkers returns the markers in a version of the row at meta.BackupsKey.
+func DecodeMarkers(value []byte) (markers []Restore, _ error) {
+	all, err := meta.DecodeRecords(value)
+	for _, r := range all.GetRestores() {
+		markers = append(markers, decodeRestore(&adminpb.RestoreStatus{Record: r}))
+	}
+	return markers, err
+}
 
 // PartialLoad returns the load of a bulk import, or of a restore of only some keys. A state that
 // cannot be decoded stands for all keys.

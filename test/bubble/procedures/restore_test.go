@@ -397,3 +397,31 @@ func TestARestoreSaysThatTheClusterStaysOffline(t *testing.T) {
 		}
 	})
 }
+
+// After a short pause, the agent continues its log by watch, and after a long one by export.
+func TestABackupKnowsTheLoadsThatItsAgentDidNotSee(t *testing.T) {
+	for _, pause := range []time.Duration{0, 3 * time.Minute} {
+		t.Run(pause.String(), func(t *testing.T) {
+			at(t, 0, func(w *world) {
+				c := w.cluster("a", 1).withBackup()
+				then := c.put("then", "a/1")
+				c.put("later", "a/1")
+				c.backUp()
+				scope := restore.Scope{Prefix: "a/"}
+				o := restore.Options{Scope: scope, Replace: true, At: hlc.Timestamp(then)}
+				w.wantText(fmt.Sprint(c.restoreUntil(o, isLoading)), "run the same command again")
+				inside := c.put("served", "b")
+				c.restore("--prefix a/ --replace --at", then)
+				after := c.put("after", "a/1")
+				c.put("last", "a/1")
+				time.Sleep(pause)
+				c.backUp()
+				c.refuse("--prefix a/ --out - --at", inside, "half restored")
+				w.wantText(c.restore("--prefix b --out - --at", inside), "served")
+				w.wantText(c.restore("--out - --at", then), "then")
+				w.wantText(c.restore("--out - --at", after), "after")
+				w.wantText(c.restore("--out -"), "last")
+			})
+		})
+	}
+}
