@@ -200,11 +200,23 @@ class Transport:
             return self.commit(request)
 
         def send(left: float) -> Awaitable[int]:
-            if shared.cancelled and overwrites(request):
+            if not shared.cancelled:
+                return self.commit(request, batcher, left, shared)
+            if overwrites(request):
                 return self._overwrite(request, batcher, left, shared)
-            return self.commit(request, batcher, left, shared)
+            return self._build_on(request, batcher, left, shared)
 
         return shared.order.run(request, observed, self.timeout, send)
+
+    async def _build_on(
+        self, request: Json, batcher: Batcher | None, timeout: float, ordered_by: Batcher
+    ) -> int:
+        """Commit, and forget the key's earlier cancelled writes: repeating one could undo this."""
+        repeats = ordered_by.cancelled.get(request["writes"][0]["key"], set())
+        earlier = repeats.copy()
+        version = await self.commit(request, batcher, timeout, ordered_by)
+        repeats -= earlier
+        return version
 
     async def _overwrite(
         self, request: Json, batcher: Batcher | None, timeout: float, ordered_by: Batcher
@@ -283,8 +295,6 @@ class Transport:
                 raise
             else:
                 self._note_version(response["version"], response["cluster"], asked)
-                if ordered_by and ordered_by.cancelled:  # repeating one could now undo this write
-                    ordered_by.cancelled.pop(request["writes"][0]["key"], None)
                 return int(response["version"])
             await self.runtime.wait(pause)  # the node's clock may be behind that of a new leader
             pause = min(2 * pause + 0.005, MAX_PAUSE_SECONDS)

@@ -258,11 +258,13 @@ export class WriteOrder {
     if (this.#aborted.has(key) && overwrites(request)) {
       timeoutMs = await this.#repeatAborted(context, key, timeoutMs);
     }
+    const repeats = this.#aborted.get(key);
+    const earlier = repeats && [...repeats];
     try {
       const onAbort = (repeat: Repeat): void => this.#noteAborted(key, repeat);
       const version = await this.transport.commit(context, request, "", timeoutMs, onAbort);
       writes.progressAt = now();
-      this.#aborted.delete(key); // repeating one could now undo this write
+      earlier?.forEach((repeat) => repeats?.delete(repeat)); // it could now undo this write
       return version;
     } catch (error) {
       if (isTimeout(error)) writes.timeout = error;
