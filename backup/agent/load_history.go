@@ -35,6 +35,8 @@ type loadHistory struct {
 	mu     sync.Mutex
 	newest loadsAt
 	ended  []format.Loading // not noted yet
+	// since has the first version of each current load without a Began, by its prefix.
+	since map[string]hlc.Timestamp
 }
 
 // add takes the next versions. It ignores those that a repeated watch or export delivers again.
@@ -48,11 +50,17 @@ func (h *loadHistory) add(versions ...loadsAt) {
 		}
 		for _, l := range h.newest.loads {
 			if !slices.ContainsFunc(next.loads, l.Equal) {
-				l.Ended = next.version
+				l.Began, l.Ended = cmp.Or(l.Began, h.since[string(l.Prefix)]), next.version
 				h.ended = append(h.ended, l)
 			}
 		}
-		h.newest = next
+		since := map[string]hlc.Timestamp{}
+		for _, l := range next.loads {
+			if l.Began == 0 {
+				since[string(l.Prefix)] = cmp.Or(h.since[string(l.Prefix)], next.version)
+			}
+		}
+		h.newest, h.since = next, since
 	}
 }
 

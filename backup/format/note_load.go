@@ -111,7 +111,11 @@ func (b *Backup) UnfinishedLoads(
 		return nil, err
 	}
 	end := hlc.MaxTimestamp // of the loads that only earlier notes list
+	var over []Loading      // later notes say that these had ended
 	add := func(l Loading, from hlc.Timestamp) {
+		if slices.ContainsFunc(over, l.Equal) {
+			return
+		}
 		l.Began, l.Ended = max(l.Began, from), min(cmp.Or(l.Ended, end), end)
 		if l.Began < at && at < l.Ended && !slices.ContainsFunc(loads, l.Equal) &&
 			(bytes.HasPrefix(l.Prefix, prefix) || bytes.HasPrefix(prefix, l.Prefix)) {
@@ -136,6 +140,11 @@ func (b *Backup) UnfinishedLoads(
 		}
 		for _, l := range list.Loads {
 			add(l, n.From)
+		}
+		for _, l := range list.Loads {
+			if l.Ended != 0 && l.Ended <= at && l.Began != 0 {
+				over = append(over, l)
+			}
 		}
 		end = min(end, list.Seen)
 	}

@@ -16,6 +16,8 @@ func TestAMomentIsInsideOnlyTheLoadsOfItsKeys(t *testing.T) {
 	b, err := format.Init(ctx, target.NewMemory(), format.Config{Cluster: 7})
 	first := format.Loading{Prefix: []byte("a/"), Began: 20}
 	second := format.Loading{Prefix: []byte("b/"), Began: 30}
+	third := format.Loading{Prefix: []byte("d/"), Began: 72}
+	ended := format.Loading{Prefix: []byte("d/"), Began: 72, Ended: 75}
 	list := func(seen hlc.Timestamp, loads ...format.Loading) format.LoadList {
 		return format.LoadList{Seen: seen, Loads: loads}
 	}
@@ -27,7 +29,10 @@ func TestAMomentIsInsideOnlyTheLoadsOfItsKeys(t *testing.T) {
 		b.WriteNote(ctx, format.Load{Sequence: 4, From: 10, To: 50}),
 		// An agent of release 0.7.0 lists no keys, and has deleted its first note.
 		b.WriteNote(ctx, format.Load{Sequence: 6, From: 60, To: 70}),
-		b.WriteNote(ctx, format.Load{Sequence: 7, From: 80}),
+		b.WriteLoad(ctx, format.Load{Sequence: 7, From: 71}, list(73, third)),
+		b.WriteLoad(ctx, format.Load{Sequence: 8, From: 71}, list(78, ended)),
+		b.WriteNote(ctx, format.Load{Sequence: 9, From: 71, To: 79}),
+		b.WriteNote(ctx, format.Load{Sequence: 10, From: 80}),
 	} {
 		if err != nil {
 			t.Fatal(err)
@@ -39,7 +44,7 @@ func TestAMomentIsInsideOnlyTheLoadsOfItsKeys(t *testing.T) {
 	}{
 		{"a/", 20, 0}, {"a/", 21, 20}, {"a/x", 39, 20}, {"a", 39, 20}, {"a/", 40, 0},
 		{"b/", 25, 0}, {"b/", 49, 30}, {"b/", 50, 0}, {"c/", 35, 0}, {"", 35, 20}, {"", 55, 0},
-		{"c/", 65, 60}, {"c/", 75, 0}, {"c/", 85, 80},
+		{"c/", 65, 60}, {"c/", 75, 0}, {"c/", 85, 80}, {"d/", 74, 72}, {"d/", 75, 0},
 	} {
 		loads, err := b.UnfinishedLoads(ctx, []byte(c.prefix), c.at)
 		if got := append(loads, format.Loading{})[0].Began; got != c.want || err != nil {
