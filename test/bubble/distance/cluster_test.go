@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -133,6 +134,7 @@ func (c *cluster) wide(n int) (prefix string, keys [][]byte) {
 			for i := range n {
 				c.splitAt(fmt.Sprintf("%s%04d", prefix, i))
 			}
+			c.awaitListed(fmt.Sprintf("%s%04d", prefix, n-1))
 			c.lead(0, prefix)
 		})
 	}
@@ -151,17 +153,37 @@ func (c *cluster) splitAt(key string) {
 	})
 }
 
+// ranges returns the driver's list, unless it has gaps.
+func (c *cluster) ranges() ([]*adminpb.RangeInfo, error) {
+	request := &adminpb.ListRangesRequest{}
+	all, gaps, err := ops.ListRanges(c.ctx, request, func() (*adminpb.ListRangesReply, error) {
+		return ops.Call(c.ctx, c.site.Client(), adminpb.AdminClient.ListRanges, request)
+	})
+	if err != nil || len(gaps) > 0 {
+		return nil, fmt.Errorf("gaps %v: %w", gaps, err)
+	}
+	return all, nil
+}
+
+// awaitListed waits until the driver knows of a split. Until then, lead would miss the new ranges.
+func (c *cluster) awaitListed(key string) {
+	c.t.Helper()
+	wait.For(c.t, "the range at "+key+" to be listed", func() bool {
+		all, _ := c.ranges()
+		return slices.ContainsFunc(all, func(r *adminpb.RangeInfo) bool {
+			return bytes.Equal(r.GetDescriptor_().GetStart(), kv.UserKey(nil, []byte(key)))
+		})
+	})
+}
+
 // lead gives a node the ranges that start with a prefix, or all ranges if it is empty. With node 0,
 // the nodes take turns. Call it inside nearby.
 func (c *cluster) lead(node uint64, prefix string) {
 	c.t.Helper()
 	wait.NoError(c.t, "the leaders of "+prefix, func() error {
-		request := &adminpb.ListRangesRequest{}
-		all, gaps, err := ops.ListRanges(c.ctx, request, func() (*adminpb.ListRangesReply, error) {
-			return ops.Call(c.ctx, c.site.Client(), adminpb.AdminClient.ListRanges, request)
-		})
-		if err != nil || len(gaps) > 0 {
-			return fmt.Errorf("gaps %v: %w", gaps, err)
+		all, err := c.ranges()
+		if err != nil {
+			return err
 		}
 		for i, r := range all {
 			d, to := r.GetDescriptor_(), node
