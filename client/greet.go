@@ -28,7 +28,7 @@ type greeting struct {
 	addrs    []string
 	answers  chan greeted     // has room for all
 	results  map[string]error // of the endpoints that have answered or failed
-	quickest time.Duration    // until the first success; 0 if there is none
+	quickest time.Duration    // until the first success; 0 before it
 }
 
 // greetAll contacts the endpoints, and records their errors in why.

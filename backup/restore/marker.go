@@ -176,7 +176,7 @@ func (r *run) findEarlier(ctx context.Context) error {
 		case other.EndedIncomplete():
 			return ops.Errorf(client.ErrConflict, "%s left incomplete data: first %s", other.Subject(), other.Advice)
 		case other.state.Request == m.state.Request && other.state.Phase == phaseClosing:
-			// It has not made its last checks, so this run begins anew.
+			// It has not made its last checks, so this run starts again.
 		case strings.TrimSuffix(other.state.Request, loadedSuffix) == m.state.Request:
 			m.state.Request, m.state.Phase = other.state.Request, other.state.Phase
 			m.At, m.state.Undo, r.result.Resumed = other.At, other.state.Undo, true

@@ -1440,7 +1440,7 @@ func (x *Event) GetDeleted() bool {
 }
 
 // DeleteRangeRequest selects either a whole prefix, or the keys between two sides. Each side is a bound
-// or is named as open, so that an empty variable cannot widen the deletion.
+// or is named as open. Over gRPC, a prefix with two empty bounds is the whole prefix.
 type DeleteRangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// With a prefix, the bounds must begin with it.

@@ -1,7 +1,7 @@
 package kv
 
-// Separator returns the shortest prefix of high that is above low. It returns all of high if there
-// is none, or if high is not a user key.
+// Separator returns the shortest prefix of high that is above low. It returns all of high if no
+// prefix is, or if high is not a user key.
 //
 // Ranges are split at separators instead of at keys, because every user who may write to a range
 // sees its boundaries, even without permission to read its keys.

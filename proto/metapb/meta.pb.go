@@ -2240,8 +2240,8 @@ type Session struct {
 	TtlMillis uint64                 `protobuf:"varint,1,opt,name=ttl_millis,json=ttlMillis,proto3" json:"ttl_millis,omitempty"`
 	Name      string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`       // descriptive only
 	Process   string                 `protobuf:"bytes,3,opt,name=process,proto3" json:"process,omitempty"` // the binary, PID and host of its creator, as that client reported them
-	// Who may renew and end it, besides administrators; anyone if empty. The leader sets it, from
-	// version.SessionOwners on.
+	// The user who may renew and end it, besides administrators; anyone if empty. The leader sets it,
+	// from version.SessionOwners on.
 	Owner         string `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
