@@ -28,8 +28,9 @@ export const icon = (name) => svg('svg.icon', { viewBox: '0 0 16 16', 'aria-hidd
 // cluster identifies the cluster. The frame adds its ID, if the user may read the status, and
 // otherwise sets restricted: the user is not an administrator.
 export const cluster = { name: document.querySelector('meta[name=cluster]').content, id: '', restricted: false };
+// Blanks keep the ID's place, so that its arrival does not move the links below it.
 export const clusterLabel = () => h('p.cluster-label',
-  h('span', 'Cluster ', h('strong', cluster.name)), ' ', cluster.id && h('code', cluster.id));
+  h('span', 'Cluster ', h('strong', cluster.name)), ' ', h('code', cluster.id || '\u00a0'.repeat(16)));
 
 // header is the top of a page. Its remaining arguments are controls, shown on the right.
 export const header = (title, subtitle, ...controls) => h('header.page-header',

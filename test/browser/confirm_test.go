@@ -16,7 +16,8 @@ func TestPagesAndConfirmationsNameTheCluster(t *testing.T) {
 	name := cluster.Endpoints()[0]
 	b := openConsole(t, "/keys?key="+hex.EncodeToString([]byte("named")))
 	b.waitText(".sidebar .cluster", name)
-	b.waitFor(fmt.Sprintf("document.title.includes(%q) && document.querySelector('.cluster code')", name))
+	b.waitFor(fmt.Sprintf("document.title.includes(%q)", name))
+	b.waitFor("document.querySelector('.cluster code').textContent.trim()")
 	b.click("main button", "Delete")
 	b.waitText("dialog", name)
 }

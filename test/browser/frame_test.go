@@ -27,3 +27,23 @@ func TestSignInSurvivesReloadsAndNewTabs(t *testing.T) {
 	other.press("t")
 	other.waitFor("document.documentElement.dataset.theme === 'dark'")
 }
+
+// Links that move under the pointer lead to the wrong page.
+func TestTheFirstRepliesDoNotMoveTheNavigation(t *testing.T) {
+	b := openConsole(t, "/")
+	b.run(evaluateOnLoad(`const replying = new Promise((resolve) => { window.reply = resolve; });
+		window.fetch = ((original) => (...args) => replying.then(() => original(...args)))(window.fetch)`))
+	const tops = "[...document.querySelectorAll('.pages a')].map((e) => e.getBoundingClientRect().top).join()"
+	for _, width := range []int64{wideWindow, narrowWindow} {
+		var before, after string
+		b.run(chromedp.EmulateViewport(width, windowHeight))
+		b.visit("/keys")
+		b.waitText("nav a", "Activity")
+		b.eval(tops, &before)
+		b.eval("reply()", nil)
+		b.waitFor("document.querySelector('.cluster code')?.textContent.trim()")
+		if b.eval(tops, &after); before != after {
+			t.Errorf("in a window of %d pixels, the links moved from %s to %s", width, before, after)
+		}
+	}
+}

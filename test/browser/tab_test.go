@@ -160,10 +160,25 @@ func (b *tab) pointAt(selector, text string) (x, y float64) {
 	return center[0], center[1]
 }
 
-// click waits for such an element, and clicks it with the mouse.
+// click waits for such an element, and clicks it with the mouse. A reply can move the element
+// between aiming and clicking, so a click that hits anything else is cancelled and aimed again.
 func (b *tab) click(selector, text string) {
 	b.t.Helper()
-	b.run(chromedp.MouseClickXY(b.pointAt(selector, text)))
+	wait.NoError(b.t, "a click on "+find(selector, text), func() error {
+		x, y := b.pointAt(selector, text)
+		b.eval(fmt.Sprintf(`window.missed = ''; addEventListener('click', (e) => {
+			if (e.composedPath().some((n) => n.matches?.(%q) && n.textContent.includes(%q))) return;
+			window.missed = e.target.outerHTML;
+			e.preventDefault();
+			e.stopImmediatePropagation();
+		}, {capture: true, once: true})`, selector, text), nil)
+		b.run(chromedp.MouseClickXY(x, y))
+		var missed string // only a hit can unload the page, and so make this fail
+		if b.try(evaluate("window.missed ?? ''", &missed)) == nil && missed != "" {
+			return fmt.Errorf("it hit %s", missed)
+		}
+		return nil
+	})
 }
 
 // press types keys, which may include the constants of package kb.
