@@ -32,8 +32,8 @@ func (t *Table) Submit(req *kv.Request, done func(*kv.Response)) {
 // route returns the replica for a request, or handles the request and returns nil.
 func (t *Table) route(req *kv.Request, done func(*kv.Response)) *Replica {
 	resp := t.validate(req)
-	if resp == nil && req.Verb == kv.VerbNodeTimestamp {
-		t.submitNodeTimestamp(req, done)
+	if resp == nil && t.verbs[req.Verb].onNode != nil {
+		t.verbs[req.Verb].onNode(t, req, done)
 		return nil
 	} else if resp == nil {
 		r, e := t.peekFor(req)

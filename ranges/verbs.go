@@ -11,6 +11,8 @@ type verb struct {
 	check func(t *Table, req *kv.Request) *kv.Response
 	// submit starts a valid request at the replica that contains its key.
 	submit func(r *Replica, req *kv.Request, done func(*kv.Response))
+	// onNode takes the place of submit if the request is not for one replica.
+	onNode func(t *Table, req *kv.Request, done func(*kv.Response))
 	// fill adds the request's single-key operations to w. It is set only for writes.
 	fill func(w *write, req *kv.Request)
 	// read serves a read once its iterator is open. It is set only for reads that access data.
@@ -36,7 +38,9 @@ func newVerbs() []verb {
 		check: checkSpan, submit: (*Replica).submitRead, read: (*read).scan,
 	}
 	verbs[kv.VerbReadTimestamp] = verb{check: checkKey, submit: (*Replica).submitRead}
-	verbs[kv.VerbNodeTimestamp] = verb{check: checkSpan} // not for one replica; see Table.route
+	verbs[kv.VerbNodeTimestamp] = verb{check: checkSpan, onNode: (*Table).submitNodeTimestamp}
+	verbs[kv.VerbNodeRead] = verb{check: checkKey, onNode: (*Table).submitNodeRead}
+	verbs[kv.VerbCollectClocks] = verb{check: checkNothing, onNode: (*Table).submitCollectClocks}
 	verbs[kv.VerbPut] = verb{
 		check: checkPut, submit: (*Replica).submitPut, frees: never,
 		fill: func(w *write, req *kv.Request) {
@@ -109,6 +113,8 @@ func newVerbs() []verb {
 	verbs[kv.VerbMode] = verb{check: checkMode, submit: (*Replica).submitMode, frees: always}
 	return verbs
 }
+
+func checkNothing(*Table, *kv.Request) *kv.Response { return nil }
 
 func checkKey(_ *Table, req *kv.Request) *kv.Response { return validateKey(req.Key) }
 

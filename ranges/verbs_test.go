@@ -11,7 +11,7 @@ func TestEveryVerbHasHandler(t *testing.T) {
 	t.Parallel()
 	verbs := newVerbs()
 	for _, v := range kv.Verbs() {
-		if v == kv.VerbNodeTimestamp && verbs[v].check != nil {
+		if verbs[v].onNode != nil && verbs[v].check != nil {
 			continue // the table runs it
 		}
 		// Decide and resolve need no fill handler: they finish writes that a lock request prepared.

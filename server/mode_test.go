@@ -65,6 +65,8 @@ func TestEveryVerbHasARuleForEachMode(t *testing.T) {
 		kv.VerbAbortRequest:   {mode.Offline, kv.Request{}},
 		kv.VerbReadTimestamp:  {never, kv.Request{}},
 		kv.VerbNodeTimestamp:  {never, kv.Request{End: end}},
+		kv.VerbCollectClocks:  {never, kv.Request{}},
+		kv.VerbNodeRead:       {never, kv.Request{Timestamp: now, Checks: []kv.Check{{Key: key}}}},
 		kv.VerbExport:         {never, kv.Request{End: end}},
 		kv.VerbMode:           {never, kv.Request{End: end}},
 		kv.VerbRefresh:        {never, kv.Request{ExpectedVersion: now}},

@@ -38,11 +38,13 @@ import (
 //	 14  ticket 8                      expiry u
 //	 15  others                        row expiries
 //	 16  lifetime u                    row marks
-//	 17  op lifetimes
-//	 18  op adds
+//	 17  op lifetimes                  quiet (no field)
+//	 18  op adds                       cluster version u
 //	 19  op issue times
 //	 20  epoch 8
 //	 21  exceeds quota (no field)
+//	 22  since 8
+//	 23  age 8
 //
 //	identity     client(8) sequence(u) operation(u) floor(8)
 //	ops          count(u) op...
@@ -98,6 +100,8 @@ const (
 	reqOpIssued
 	reqEpoch
 	reqExceedsQuota
+	reqSince
+	reqAge
 
 	reqKnown = 1<<iota - 1
 )
@@ -120,6 +124,8 @@ const (
 	respExpiry
 	respRowExpiries
 	respRowMarks
+	respQuiet
+	respClusterVersion
 
 	respKnown = 1<<iota - 1
 )

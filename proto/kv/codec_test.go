@@ -62,7 +62,7 @@ func drawRequest(t *rapid.T) Request {
 			Marks:  drawMarks(t), SparesLock: rapid.Bool().Draw(t, "spares")})
 		r.Expected = nil // it carries the marks
 	}
-	r.Lifetime = Lifetime(drawTime(t))
+	r.Lifetime, r.Since, r.Age = Lifetime(drawTime(t)), drawTime(t), drawTime(t)
 	r.ResponseLimit = rapid.Uint32().Draw(t, "response limit")
 	r.Anchor, r.Ticket = blob(t, "anchor"), rapid.Uint64().Draw(t, "ticket")
 	for range rapid.IntRange(0, 3).Draw(t, "others") {
@@ -90,6 +90,8 @@ func drawResponse(t *rapid.T) Response {
 		Message:          rapid.String().Draw(t, "message"),
 		Operation:        rapid.Uint32().Draw(t, "operation"),
 		Instant:          drawTime(t),
+		Quiet:            rapid.Bool().Draw(t, "quiet"),
+		ClusterVersion:   rapid.Uint32().Draw(t, "cluster version"),
 		Expiry:           int64(drawTime(t)),
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "rows") {

@@ -21,9 +21,9 @@ var ErrMalformed = errors.New("malformed frame")
 var ErrFrameTooLarge = errors.New("frame too large")
 
 // decodeSlack is how much decoding may allocate beyond twice the frame's length. Items are larger
-// in memory than on the wire (216 bytes against about 40 for a get). The slack covers that for
-// MaxFrameItems items, and is shared with rows and other lists.
-const decodeSlack = 16 << 20
+// in memory than on the wire (about 270 bytes against about 40 for a get). The slack covers that
+// for MaxFrameItems items, and is shared with rows and other lists.
+const decodeSlack = 20 << 20
 
 // Minimum encoded sizes, used to validate counts before allocating.
 const (
@@ -289,6 +289,12 @@ func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 		r.Epoch = d.fixed()
 	}
 	r.ExceedsQuota = p&reqExceedsQuota != 0
+	if p&reqSince != 0 {
+		r.Since = d.timestamp()
+	}
+	if p&reqAge != 0 {
+		r.Age = d.timestamp()
+	}
 	if p&^uint64(reqKnown) != 0 {
 		r.Verb = 0
 		return true
@@ -420,6 +426,10 @@ func (d *decoder) response(r *Response) (unknown bool) {
 		for i := range r.Rows {
 			r.Rows[i].Marks = rows.Marks(d.byte()) & rows.AllMarks
 		}
+	}
+	r.Quiet = p&respQuiet != 0
+	if p&respClusterVersion != 0 {
+		r.ClusterVersion = d.uvarint32()
 	}
 	return p&^uint64(respKnown) != 0
 }

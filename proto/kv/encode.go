@@ -1,6 +1,9 @@
 package kv
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"math/bits"
+)
 
 func (r *Request) present() uint64 {
 	return when(len(r.Key) > 0, reqKey) |
@@ -24,6 +27,8 @@ func (r *Request) present() uint64 {
 		when(anyIssued(r.Ops), reqOpIssued) |
 		when(r.Epoch != 0, reqEpoch) |
 		when(r.ExceedsQuota, reqExceedsQuota) |
+		when(r.Since != 0, reqSince) |
+		when(r.Age != 0, reqAge) |
 		when(anyAdd(r.Ops), reqOpAdds)
 }
 
@@ -139,10 +144,7 @@ func (r *Request) rareSize(p uint64) (n int) {
 			n += uvarintLen(uint64(r.Ops[i].Issued))
 		}
 	}
-	if p&reqEpoch != 0 {
-		n += 8
-	}
-	return n
+	return n + 8*bits.OnesCount64(p&(reqEpoch|reqSince|reqAge))
 }
 
 // AppendRequest appends one request of a frame.
@@ -241,6 +243,12 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 	if p&reqEpoch != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, r.Epoch)
 	}
+	if p&reqSince != 0 {
+		dst = appendFixed(dst, r.Since)
+	}
+	if p&reqAge != 0 {
+		dst = appendFixed(dst, r.Age)
+	}
 	return dst
 }
 
@@ -312,7 +320,9 @@ func (r *Response) present() uint64 {
 		when(r.Instant != 0, respInstant) |
 		when(r.Expiry != 0, respExpiry) |
 		when(anyExpiry(r.Rows), respRowExpiries) |
-		when(anyRowMarks(r.Rows), respRowMarks)
+		when(anyRowMarks(r.Rows), respRowMarks) |
+		when(r.Quiet, respQuiet) |
+		when(r.ClusterVersion != 0, respClusterVersion)
 }
 
 func anyExpiry(rows []KeyValue) bool {
@@ -379,6 +389,9 @@ func (r *Response) bodySize() int {
 	}
 	if p&respRowMarks != 0 {
 		n += len(r.Rows)
+	}
+	if p&respClusterVersion != 0 {
+		n += uvarintLen(uint64(r.ClusterVersion))
 	}
 	return n
 }
@@ -453,6 +466,9 @@ func (r *Response) appendRare(dst []byte, p uint64) []byte {
 		for i := range r.Rows {
 			dst = append(dst, byte(r.Rows[i].Marks))
 		}
+	}
+	if p&respClusterVersion != 0 {
+		dst = binary.AppendUvarint(dst, uint64(r.ClusterVersion))
 	}
 	return dst
 }

@@ -153,6 +153,10 @@ type Request struct {
 	Epoch uint64
 	// ResponseLimit, if not 0, is the most data that the sender has memory for; see memory.go.
 	ResponseLimit uint32
+	// Since, if not 0, is a stamp of the node, and asks whether the keys are quiet; see quiet.go.
+	Since hlc.Timestamp
+	// Age orders holds and the writes of transactions. It is the same in all attempts.
+	Age hlc.Timestamp
 
 	// Memory, if set, gives the memory for the response within a node. It is not sent.
 	Memory Reserver
@@ -214,11 +218,13 @@ type Response struct {
 	Found            bool      // get, conflict: the key exists; write: it existed (see FlagBlind)
 	More             bool      // scan, range deletion: resume at ResumeKey
 	MaybeApplied     bool      // with NotLeader, Unavailable: the attempt may still apply
+	Quiet            bool      // the keys have not changed since Request.Since
 	Ahead            ReadAhead // scan: for the next page's request; it is not sent
 	Leader           ids.NodeID
 	RetryAfterMillis uint32
 	Count            uint32        // range deletion: keys deleted by this page; see accessors.go
 	Operation        uint32        // errors: 1-based index of the failed op, or 0
+	ClusterVersion   uint32        // set once on a stream, if it has risen since the Hello
 	Timestamp        hlc.Timestamp // version written, version read, or timestamp of the scan
 	Value            []byte
 	// forward scan: the next key; reverse scan: exclusive end of the remaining span

@@ -70,7 +70,13 @@ const (
 	// as ResumeKey. Without a Value, the response has the range's mode, and nothing changes.
 	VerbMode Verb = 25
 
-	verbCount = int(VerbMode) + 1 // includes 0, which stands for unknown verbs
+	// VerbNodeRead gets the keys and checks the spans in Checks, in any of the node's ranges. With
+	// FlagKeysOnly it only checks the keys too. See quiet.go.
+	VerbNodeRead Verb = 26
+	// VerbCollectClocks returns a timestamp at or above the clocks of the cluster's nodes.
+	VerbCollectClocks Verb = 27
+
+	verbCount = int(VerbCollectClocks) + 1 // includes 0, which stands for unknown verbs
 )
 
 // Keys specifies which fields of a request hold its keys.
@@ -119,6 +125,8 @@ var verbs = [verbCount]struct {
 	VerbNodeTimestamp:  {name: "node-timestamp", read: true, keys: Span},
 	VerbAbortRequest:   {name: "abort-request", read: true},
 	VerbMode:           {name: "mode", step: true, keys: Span},
+	VerbNodeRead:       {name: "node-read", read: true, keys: KeyAndChecks},
+	VerbCollectClocks:  {name: "collect-clocks", read: true},
 }
 
 // MaxRefreshChecks limits the Checks of a VerbRefresh request.

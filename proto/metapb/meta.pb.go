@@ -3465,6 +3465,7 @@ type Hello struct {
 	DatagramKey []byte `protobuf:"bytes,11,opt,name=datagram_key,json=datagramKey,proto3" json:"datagram_key,omitempty"`
 	// To clients: how long the node keeps old versions; 0: not reported.
 	GcWindowMillis uint64 `protobuf:"varint,12,opt,name=gc_window_millis,json=gcWindowMillis,proto3" json:"gc_window_millis,omitempty"`
+	ClusterVersion uint64 `protobuf:"varint,13,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"` // to clients; 0: not reported
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -3579,6 +3580,13 @@ func (x *Hello) GetDatagramKey() []byte {
 func (x *Hello) GetGcWindowMillis() uint64 {
 	if x != nil {
 		return x.GcWindowMillis
+	}
+	return 0
+}
+
+func (x *Hello) GetClusterVersion() uint64 {
+	if x != nil {
+		return x.ClusterVersion
 	}
 	return 0
 }
@@ -4092,7 +4100,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x05rules\x18\x02 \x03(\v2\x13.flotilla.meta.RuleR\x05rules\"H\n" +
 	"\x11PlacementSettings\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x1b\n" +
-	"\tpaused_by\x18\x02 \x01(\tR\bpausedBy\"\x84\x03\n" +
+	"\tpaused_by\x18\x02 \x01(\tR\bpausedBy\"\xad\x03\n" +
 	"\x05Hello\x12!\n" +
 	"\fprotocol_min\x18\x01 \x01(\rR\vprotocolMin\x12!\n" +
 	"\fprotocol_max\x18\x02 \x01(\rR\vprotocolMax\x12\x1d\n" +
@@ -4110,7 +4118,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	" \x03(\v2\x18.flotilla.meta.BeginningR\n" +
 	"beginnings\x12!\n" +
 	"\fdatagram_key\x18\v \x01(\fR\vdatagramKey\x12(\n" +
-	"\x10gc_window_millis\x18\f \x01(\x04R\x0egcWindowMillis\"Q\n" +
+	"\x10gc_window_millis\x18\f \x01(\x04R\x0egcWindowMillis\x12'\n" +
+	"\x0fcluster_version\x18\r \x01(\x04R\x0eclusterVersion\"Q\n" +
 	"\tBeginning\x12\x12\n" +
 	"\x04life\x18\x01 \x01(\x04R\x04life\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x12\x14\n" +

@@ -78,7 +78,8 @@ func (d *keyCheck) response(id uint64) *kv.Response {
 // false for an unlisted verb, which is denied.
 func requiredPermissions(v kv.Verb) (perms access.Permissions, known bool) {
 	switch v {
-	case kv.VerbGet, kv.VerbScan, kv.VerbReadTimestamp, kv.VerbNodeTimestamp, kv.VerbRefresh:
+	case kv.VerbGet, kv.VerbScan, kv.VerbReadTimestamp, kv.VerbNodeTimestamp, kv.VerbRefresh,
+		kv.VerbNodeRead:
 		return access.Read, true
 	case kv.VerbReserve:
 		return 0, true // checked separately in keyCheck.reserve
@@ -94,6 +95,9 @@ func requiredPermissions(v kv.Verb) (perms access.Permissions, known bool) {
 func (d *keyCheck) request(r *kv.Request) {
 	if (r.Epoch != 0 || r.ExceedsQuota) && d.perms != nil && d.perms.Global()&access.Admin == 0 {
 		d.deny(access.Admin, nil)
+	}
+	if r.Verb == kv.VerbCollectClocks {
+		return // it uses no key, and every frame has a stamp anyway
 	}
 	_, row, _ := kv.CutKeyspaceKey(r.Key)
 	if r.Verb == kv.VerbRun || r.Verb == kv.VerbAsk || r.Verb == kv.VerbKeepAlive && len(row) > 0 {
@@ -129,7 +133,9 @@ func (d *keyCheck) request(r *kv.Request) {
 		}
 	case kv.KeyAndChecks:
 		d.checks(r.Checks, perms)
-		d.reserve(r)
+		if r.Verb == kv.VerbReserve {
+			d.reserve(r)
+		}
 	case kv.Span:
 		d.span(r.Key, r.End, perms)
 		return

@@ -13,7 +13,12 @@ func isAdminVerb(v kv.Verb) bool {
 		v == kv.VerbAbortRequest || v == kv.VerbMode
 }
 
-func userVerbs() []kv.Verb { return slices.DeleteFunc(kv.Verbs(), isAdminVerb) }
+// userVerbs returns the verbs with which users access keys.
+func userVerbs() []kv.Verb {
+	return slices.DeleteFunc(kv.Verbs(), func(v kv.Verb) bool {
+		return isAdminVerb(v) || v == kv.VerbCollectClocks
+	})
+}
 
 // Nodes access keyspaces on behalf of clients that they have authorized. Users go through the etcd
 // port.
