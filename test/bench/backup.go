@@ -55,7 +55,9 @@ func backupParts() map[string]func(*bench) {
 func (o *options) setParts(list string) error {
 	o.parts = split(list)
 	for _, name := range o.parts {
-		others := []string{"requests", "neighbors", "failures", "random"}
+		others := []string{
+			"requests", "neighbors", "failures", "random", "loads", "reads", "writer", "distant",
+		}
 		if backupParts()[name] == nil && !slices.Contains(others, name) {
 			return fmt.Errorf("%q is not base, throughput, recovery, idle, %s", name, strings.Join(others, ", "))
 		}

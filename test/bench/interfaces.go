@@ -61,7 +61,7 @@ type apiCluster struct {
 	api []string
 }
 
-// startAPICluster starts nodes from the binaries in bin. It always has this build's load tool.
+// startAPICluster starts nodes from the binaries in bin. It has this build's load tool.
 func (b *bench) startAPICluster(bin, name string) *apiCluster {
 	s := b.newFlotilla(bin, "flotilla", fixedRanges()...).tolerateTurns().withMemory(b.nodeMemory())
 	s.Bin, s.name, s.awaitsTool = b.bin, name, true

@@ -62,7 +62,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.DurationVar(&o.timeout, "timeout", 0, "limit for the whole command")
 	f.DurationVar(&o.gcWindow, "gc-window", defaults.GCWindow, "soak: the nodes' --gc-window")
 	f.IntVar(&o.runs, "runs", 3, "measurements per row; tables show the median")
-	f.IntVar(&o.rate, "rate", 2000, "backup, size: operations per second; failover, rolling: writes; fairness: of all quiet tenants")
+	f.IntVar(&o.rate, "rate", 2000, "against: puts per second beside reads; backup, size: operations per second; failover, rolling: writes; fairness: of all quiet tenants")
 	f.Float64Var(&o.gigabytes, "gb", 10, "size: gigabytes to load")
 	f.IntVar(&o.records, "records", 100_000, "records to load")
 	f.IntVar(&o.valueSize, "value-size", 256, "value size in bytes")
@@ -77,7 +77,7 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
-	f.Func("parts", "`list` of measurements; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: idle, failures, random", o.setParts)
+	f.Func("parts", "`list` of measurements; against: loads, reads, writer, distant; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: idle, failures, random", o.setParts)
 	f.Func("protocols", "against, fairness, overload: `list` of protocols: etcd, flotilla; against, overload: also api; against: also api-json", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {

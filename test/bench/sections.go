@@ -66,7 +66,7 @@ func pageSections() []section {
 func otherSections() []section {
 	return []section{
 		{name: "against", help: "this build compared with the previous release", run: against,
-			defaults: "-duration 4s -loads ycsb-e,put,get,ycsb-a", needs: func(b *bench) { b.otherBuild() }},
+			defaults: "-duration 4s -parts loads", needs: func(b *bench) { b.otherBuild() }},
 		{name: "resolution", help: "this build compared with itself, in turns", run: resolution,
 			defaults: "-duration 5s -runs 5"},
 		{name: "encryption", help: "encrypted nodes compared with plain ones, in turns", run: encryption,

@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -117,62 +115,3 @@ func (*messageCounter) TagConn(ctx context.Context, _ *stats.ConnTagInfo) contex
 
 // HandleConn implements stats.Handler.
 func (*messageCounter) HandleConn(context.Context, stats.ConnStats) {}
-
-// distantConn delays everything that is written to it by spanRoundTrip.
-type distantConn struct {
-	net.Conn
-	writes  chan delayedWrite
-	ctx     context.Context
-	cancel  context.CancelFunc
-	running sync.WaitGroup
-}
-
-type delayedWrite struct {
-	data []byte
-	due  time.Time
-}
-
-// maxDelayedWrites exceeds the writes of a round trip, so that the delay does not limit throughput.
-const maxDelayedWrites = 1 << 14
-
-func dialDistant(ctx context.Context, addr string) (net.Conn, error) {
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
-	if err != nil {
-		return nil, err
-	}
-	c := &distantConn{Conn: conn, writes: make(chan delayedWrite, maxDelayedWrites)}
-	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.running.Go(c.deliver)
-	return c, nil
-}
-
-func (c *distantConn) deliver() {
-	for {
-		select {
-		case <-c.ctx.Done():
-			return
-		case w := <-c.writes:
-			<-time.After(time.Until(w.due))
-			if _, err := c.Conn.Write(w.data); err != nil {
-				c.cancel()
-			}
-		}
-	}
-}
-
-// Write implements net.Conn.
-func (c *distantConn) Write(p []byte) (int, error) {
-	select {
-	case <-c.ctx.Done():
-		return 0, net.ErrClosed
-	case c.writes <- delayedWrite{append([]byte(nil), p...), time.Now().Add(spanRoundTrip)}:
-		return len(p), nil
-	}
-}
-
-// Close implements net.Conn.
-func (c *distantConn) Close() error {
-	c.cancel()
-	defer c.running.Wait()
-	return c.Conn.Close()
-}

@@ -166,11 +166,6 @@ func (b *bench) binariesOf(source string) string {
 	return bin
 }
 
-func against(b *bench) {
-	other, name := b.otherBuild()
-	b.compareBuilds(other, name)
-}
-
 // resolution compares this build with itself, which shows the smallest difference that counts.
 func resolution(b *bench) { b.compareBuilds(b.bin, "itself") }
 
@@ -198,7 +193,6 @@ func (b *bench) compareBuilds(other, name string, ownFlags ...string) {
 				flags = append(flags, ownFlags...)
 			}
 			s := b.newFlotilla(bin, protocol, flags...).tolerateTurns().withMemory(b.nodeMemory())
-			s.Bin = b.bin              // both get the same load tool
 			if isPublicAPI(protocol) { // the native protocol splits and loads
 				s.protocol, api[i], suffix = "flotilla", s.addPorts("--api"), ", "+protocol
 			}
