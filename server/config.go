@@ -186,8 +186,8 @@ type Config struct {
 	Machine Machine
 	// suspectAfter overrides placement.Config.SuspectAfter. Only tests set it.
 	suspectAfter time.Duration
-	// maintainEvery overrides the period of the ranges' maintenance. Only tests set it.
-	maintainEvery time.Duration
+	// MaintainEvery overrides the period of the ranges' maintenance. Only tests set it.
+	MaintainEvery time.Duration
 	// adminClock times admin retries, and handshakeClock times handshakeWait. Only tests set them.
 	adminClock, handshakeClock func() time.Time
 	// Newest overrides version.Newest, the highest supported cluster version. Only tests set it.

@@ -33,7 +33,7 @@ func TestRealNodesConform(t *testing.T) {
 func TestRealNodesConformWithDormantRanges(t *testing.T) {
 	t.Parallel()
 	loads := checkConformance(t, func(cfg *Config) {
-		cfg.MaxLoadedReplicas, cfg.maintainEvery = 1, 10*time.Millisecond
+		cfg.MaxLoadedReplicas, cfg.MaintainEvery = 1, 10*time.Millisecond
 	})
 	t.Cleanup(func() {
 		if loads.Load() == 0 {
