@@ -2,7 +2,6 @@ package server
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,12 +22,15 @@ import (
 
 // The helpers in this file run real nodes in the test process.
 
+// testConfig returns the binary's defaults, with the differences that a test needs.
 func testConfig(t *testing.T) Config {
-	return Config{
-		Machine: Machine{CPUFiles: fstest.MapFS{}}, // a busy test machine raises no alarms
-		Data:    t.TempDir() + "/d", Listen: "127.0.0.1:0", HTTP: "127.0.0.1:0",
-		CacheBytes: 8 << 20, Init: true, ForceInit: true,
-	}
+	cfg := DefaultConfig()
+	cfg.Data, cfg.Listen, cfg.HTTP = t.TempDir()+"/d", "127.0.0.1:0", "127.0.0.1:0"
+	cfg.Init, cfg.ForceInit = true, true             // without the wait for another cluster
+	cfg.CacheBytes, cfg.RowCacheBytes = 8<<20, 1<<20 // dozens of nodes share the process
+	cfg.DrainTimeout = time.Second                   // a node without a quorum drains in vain
+	cfg.Machine.CPUFiles = fstest.MapFS{}            // a busy test machine raises no alarms
+	return cfg
 }
 
 // An option adjusts the configuration of a test node.
@@ -66,7 +68,6 @@ func launch(t *testing.T, cfg Config, prepare ...func(*Server)) *testNode {
 	r := &testNode{log: &logLines{}, ready: make(chan struct{}), ended: make(chan struct{})}
 	cfg.Logger = slog.New(slog.NewTextHandler(r.log, nil))
 	cfg.Ready = func(Info) { close(r.ready) }
-	cfg.DrainTimeout = cmp.Or(cfg.DrainTimeout, time.Second)
 	cfg.adminClock = stoppedClock
 	if strings.HasSuffix(cfg.Listen, ":0") { // reserve the addresses for restarts
 		addresses := testport.Draw(t, 2)

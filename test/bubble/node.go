@@ -53,15 +53,37 @@ func (n *Node) Launch() {
 	n.launch()
 }
 
+// ClockOffsets returns an edit for World.Site that sets the wall clock of each node ahead by an
+// offset, in the order in which the nodes were added. Further nodes reuse the offsets.
+func ClockOffsets(offsets ...time.Duration) func(*server.Config) {
+	return func(cfg *server.Config) {
+		number := int(netip.MustParseAddrPort(cfg.Listen).Addr().As4()[3])
+		offset, base := offsets[(number-1)%len(offsets)], cfg.Machine.Clock()
+		boot, _ := base.Boot()
+		cfg.Machine.Clock = func() *osclock.Clock {
+			return osclock.NewDrivenOnBoot(boot, func() (wall, monotonic time.Duration) {
+				_, uptime := base.Boot()
+				return time.Duration(time.Now().UnixNano()) + offset, uptime
+			})
+		}
+	}
+}
+
+// config returns the binary's defaults, with the differences that a test needs.
+func (n *Node) config() server.Config {
+	cfg, ip := server.DefaultConfig(), n.ip.String()
+	cfg.Data, cfg.Certs, cfg.JoinToken = dataDir, n.Certs, n.JoinToken
+	cfg.Listen, cfg.HTTP, cfg.API, cfg.Etcd = ip+NativePort, ip+HTTPPort, ip+APIPort, ip+EtcdPort
+	cfg.Init, cfg.ForceInit = n.site.cluster == 0, true // Site.Rebuild reuses the addresses
+	// Dozens of nodes share the process.
+	cfg.CacheBytes, cfg.RowCacheBytes, cfg.MemTableBytes = 8<<20, 1<<20, 4<<20
+	return cfg
+}
+
 func (n *Node) launch() {
 	s, ready, booted := n.site, make(chan server.Info, 1), n.booted
-	ip, disk, first := n.ip.String(), n.disk, s.cluster == 0
-	cfg := server.Config{
-		Data: dataDir, Listen: ip + NativePort, HTTP: ip + HTTPPort, API: ip + APIPort,
-		Etcd: ip + EtcdPort, CacheBytes: 8 << 20, MemTableBytes: 4 << 20, Init: first,
-		Ready: func(i server.Info) { ready <- i }, ForceInit: true,
-		Certs: n.Certs, JoinToken: n.JoinToken,
-	}
+	ip, disk, first, cfg := n.ip.String(), n.disk, s.cluster == 0, n.config()
+	cfg.Ready = func(i server.Info) { ready <- i }
 	if s.secure && n.JoinToken == "" && !certs.HasNode(n.Certs) {
 		s.w.check(s.w.ca.IssueNode(n.Certs, []string{ip}, certificateDays))
 	}
