@@ -101,7 +101,7 @@ func (c *ackChecker) read(n *node, key string, at, known hlc.Timestamp, out *kv.
 		s = timedRead{at, out.Timestamp}
 	case kv.CodeNotFound:
 		s = timedRead{out.Timestamp, 0}
-		if c.deleted[key] {
+		if c.deleted[key] || c.sim.expiring[key] {
 			return
 		}
 	default:

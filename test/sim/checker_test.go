@@ -3,7 +3,6 @@ package sim
 import (
 	"strings"
 	"testing"
-	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -15,50 +14,6 @@ import (
 )
 
 // Each checker must detect every kind of violation that it claims to check.
-
-func TestHistoryCheckFindsAStaleRead(t *testing.T) {
-	at := func(ms int) time.Duration { return time.Duration(ms) * time.Millisecond }
-	write := func(h *history, v string, from, to int) {
-		h.add(1, "k", registerInput{kind: opWrite, new: v}, registerOutput{}, at(from), at(to))
-	}
-	read := func(h *history, v string, from, to int) {
-		h.add(2, "k", registerInput{kind: opRead}, registerOutput{value: v}, at(from), at(to))
-	}
-	for name, c := range map[string]struct {
-		build func(h *history)
-		legal bool
-	}{
-		"read of the latest value": {func(h *history) {
-			write(h, "a", 0, 1)
-			write(h, "b", 2, 3)
-			read(h, "b", 4, 5)
-		}, true},
-		"stale read": {func(h *history) { write(h, "a", 0, 1); write(h, "b", 2, 3); read(h, "a", 4, 5) }, false},
-		"lost write": {func(h *history) { write(h, "a", 0, 1); read(h, "", 2, 3) }, false},
-		"unknown write seen later": {func(h *history) {
-			h.add(1, "k", registerInput{kind: opWrite, new: "a"},
-				registerOutput{unknown: true}, at(0), at(1))
-			read(h, "", 2, 3)
-			read(h, "a", 4, 5)
-		}, true},
-		"swap from a value the key did not have": {func(h *history) {
-			write(h, "a", 0, 1)
-			h.add(1, "k", registerInput{kind: opCAS, old: "b", new: "c"},
-				registerOutput{ok: true}, at(2), at(3))
-		}, false},
-		"swap applied twice": {func(h *history) {
-			h.add(1, "k", registerInput{kind: opCAS, old: "", new: "a"}, registerOutput{ok: true}, at(0), at(1))
-			h.add(2, "k", registerInput{kind: opCAS, old: "a", new: "b"}, registerOutput{ok: true}, at(2), at(3))
-			read(h, "a", 4, 5)
-		}, false},
-	} {
-		h := newHistory()
-		c.build(h)
-		if err := h.check(); (err == nil) != c.legal {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-}
 
 func TestFinalChecksFindLostAndDoubledWrites(t *testing.T) {
 	s := newSim(calm(1))

@@ -28,6 +28,23 @@ const (
 	expiryTimeout  = 3 * time.Second
 )
 
+// shortTTL returns the TTL for a write whose history is checked, which is usually 0.
+func (s *Sim) shortTTL(r *rand.Rand, name string) time.Duration {
+	if !s.options.Expiry || !chance(r, 0.3) {
+		return 0
+	}
+	s.expiring[string(userKey("%s", name))] = true
+	return time.Millisecond << r.IntN(9)
+}
+
+// shortLifetime is shortTTL for a request.
+func (s *Sim) shortLifetime(r *rand.Rand, name string) kv.Lifetime {
+	if ttl := s.shortTTL(r, name); ttl > 0 {
+		return kv.For(ttl)
+	}
+	return 0
+}
+
 // beginExpiry starts the clients of the expiring keys.
 func (s *Sim) beginExpiry() {
 	if !s.options.Expiry {

@@ -121,7 +121,7 @@ func (s *Sim) finish() {
 	}
 	s.checker.recountAll()
 	for _, check := range []func() error{
-		s.history.check, s.txnHistory.check, s.checkAdditions, s.leftovers,
+		s.registers.check, s.txnHistory.check, s.checkAdditions, s.leftovers,
 		func() error { return s.checkInserts(rows) },
 		func() error { return s.checkCounters(rows) },
 		s.checkVersions, s.backups.check,

@@ -131,7 +131,7 @@ func (x *modeChanger) check(later []kv.Request) {
 		for row, rest, err := rows.Cut(resp.Value); err == nil; row, rest, err = rows.Cut(rest) {
 			// Keys expire in every mode.
 			expires := bytes.HasPrefix(row.Key, userKey(expiringPrefix)) ||
-				bytes.HasPrefix(row.Key, userKey(coldPrefix))
+				bytes.HasPrefix(row.Key, userKey(coldPrefix)) || x.sim.expiring[string(row.Key)]
 			if row.Deleted && (expires || x.sim.queue.expires(row.Key)) {
 				x.sim.count("keys_expired_while_stopped")
 				continue

@@ -2,15 +2,16 @@ package sim
 
 import (
 	"bytes"
-	"cmp"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
+	"github.com/flotilla-kv/flotilla/test/history"
 )
 
 // txnKeys returns the keys that transactions use. The nemesis splits ranges between them.
@@ -21,23 +22,66 @@ func txnKeys() []string {
 // txnSpan returns a span that covers txnKeys, along with some other keys.
 func txnSpan() (start, end []byte) { return userKey("k/"), userKey("r") }
 
+// never is the end time of an operation whose outcome is unknown.
+const never = time.Duration(math.MaxInt64)
+
+// txnOp is a transaction or a single operation.
+type txnOp struct {
+	name       string
+	value      string // unique value that it writes to every key
+	start, end time.Duration
+	order      history.Order
+	failed     bool // its client was told that it wrote nothing
+	reads      []history.Row
+	readAt     hlc.Timestamp // 0 if it is not known
+	wrote      []string
+	adds       []string      // the counters that it increments
+	at         hlc.Timestamp // timestamp of its versions; 0 if none or unknown
+}
+
+// keyRead returns a read of a key's version, which is 0 if the key was absent.
+func keyRead[V ~uint64](key string, version V) history.Row {
+	return history.Row{Key: key, Version: uint64(version), Absent: version == 0}
+}
+
+// observed returns the operation as its client saw it, without its writes.
+func (d *txnOp) observed() *history.Op {
+	o := &history.Op{
+		Kind: d.name + " " + d.value, Order: d.order, Reads: d.reads, Snapshot: uint64(d.readAt),
+		Call: int64(d.start), Return: int64(d.end), Began: time.Time{}.Add(d.start),
+	}
+	switch {
+	case d.failed:
+		o.Outcome = history.Refused
+	case d.end == never:
+		o.Outcome = history.Unknown
+	default:
+		o.Ended = time.Time{}.Add(d.end)
+	}
+	return o
+}
+
+func (d *txnOp) String() string {
+	return fmt.Sprintf("%s, wrote %v at %d", d.observed(), d.wrote, d.at)
+}
+
 // txnHistory records the operations on txnKeys, and every version of those keys that any store has
 // held.
 type txnHistory struct {
 	sim      *Sim
 	ops      []*txnOp
 	byValue  map[string]*txnOp
-	versions map[string]map[hlc.Timestamp]stored
+	versions map[string]map[hlc.Timestamp]history.Row
 	upTo     map[*node]map[string]hlc.Timestamp // highest version read from each store
 }
 
 func newTxnHistory(s *Sim) *txnHistory {
 	c := &txnHistory{
-		sim: s, byValue: map[string]*txnOp{}, versions: map[string]map[hlc.Timestamp]stored{},
-		upTo: map[*node]map[string]hlc.Timestamp{},
+		sim: s, byValue: map[string]*txnOp{}, upTo: map[*node]map[string]hlc.Timestamp{},
+		versions: map[string]map[hlc.Timestamp]history.Row{},
 	}
 	for _, k := range txnKeys() {
-		c.versions[k] = map[hlc.Timestamp]stored{}
+		c.versions[k] = map[hlc.Timestamp]history.Row{}
 	}
 	return c
 }
@@ -63,12 +107,9 @@ func (c *txnHistory) wrote(d *txnOp, r *kv.Response) {
 		}
 		d.at = r.Timestamp
 	case !unknown:
-		d.fail()
+		d.failed = true
 	}
 }
-
-// fail records that the operation wrote nothing. Its reads must still come from one snapshot.
-func (d *txnOp) fail() { d.failed, d.snapshot = true, true }
 
 // collect reads new versions from the stores.
 func (c *txnHistory) collect() {
@@ -119,13 +160,17 @@ func (c *txnHistory) collectKey(n *node, name string) error {
 // response or its other writes.
 func (c *txnHistory) found(n *node, key string, at hlc.Timestamp, v *mvcc.Version) {
 	d := c.byValue[string(v.Value)]
+	row := history.Row{
+		Key: key, Value: string(v.Value), Version: uint64(at), Absent: v.Tombstone,
+		Expires: v.Expiry,
+	}
 	if was, known := c.versions[key][at]; known {
-		if was.deleted != v.Tombstone || was.by != d {
+		if was != row {
 			c.sim.fail("%s has %q in %s at %d, but another store has a different value", n, v.Value, key, at)
 		}
 		return
 	}
-	c.versions[key][at] = stored{at: at, deleted: v.Tombstone, by: d}
+	c.versions[key][at] = row
 	switch {
 	case v.Tombstone:
 	case d == nil || !slices.Contains(d.wrote, key):
@@ -144,41 +189,39 @@ const gcEligibleAge = 4 * time.Second
 // check verifies the history at the end of a run.
 func (c *txnHistory) check() error {
 	c.collect()
-	var ops []*txnOp
+	var ops []*history.Op
 	for _, d := range c.ops {
-		switch {
-		case d.failed && d.at != 0:
-			return fmt.Errorf("a write was applied although its client was told that it failed: %s", d)
-		case d.failed || d.at == 0 && d.end == never:
-			// The operation had no effect, but its reads must come from one snapshot.
-			d.wrote, d.snapshot = nil, true
+		o := d.observed()
+		ops = append(ops, o)
+		if d.at == 0 {
+			continue // it has had no effect, or is a deletion with an unknown outcome
 		}
-		ops = append(ops, d)
+		if d.failed {
+			return fmt.Errorf("a write was applied although its client was told that it failed: %s", d)
+		}
+		age := d.end - time.Duration(d.at.Wall()-epoch)*time.Millisecond
 		for _, k := range d.wrote {
-			v, there := c.versions[k][d.at]
-			if !there && d.end-time.Duration(d.at.Wall()-epoch)*time.Millisecond > gcEligibleAge {
-				continue // overwritten and garbage collected before it was observed
-			}
-			if !there {
+			if v, there := c.versions[k][d.at]; there {
+				o.Writes = append(o.Writes, v)
+			} else if age <= gcEligibleAge { // or it was collected before it could be observed
 				return fmt.Errorf("no store ever held %s at %d: %s", k, d.at, d)
 			}
-			v.by = d // a deletion's writer is unknown until now
-			c.versions[k][d.at] = v
 		}
 	}
-	keys := map[string][]stored{}
+	var changes []history.Row
 	for _, k := range txnKeys() {
-		keys[k] = slices.SortedFunc(maps.Values(c.versions[k]),
-			func(a, b stored) int { return cmp.Compare(a.at, b.at) })
-		for i := range keys[k] {
-			if v := &keys[k][i]; v.by == nil { // unacknowledged deletion
-				v.by = &txnOp{name: "delete", end: never, wrote: []string{k}, at: v.at}
-				ops = append(ops, v.by)
+		for _, at := range slices.Sorted(maps.Keys(c.versions[k])) {
+			changes = append(changes, c.versions[k][at])
+			if c.versions[k][at].Expires != 0 {
+				c.sim.count("expiries_checked")
 			}
 		}
-		c.sim.counters["versions_checked"] += len(keys[k])
 	}
-	return checkSerializable(ops, keys)
+	c.sim.counters["versions_checked"] += len(changes)
+	if found := history.Check(ops, txnKeys(), changes); len(found) > 0 {
+		return found[0]
+	}
+	return nil
 }
 
 // released checks a request to delete a commit record: no leader may still hold one of the

@@ -114,7 +114,7 @@ func baseOptions(seed uint64) Options {
 	}
 	o.ReadPauses = r.Float64() * 0.1
 	o.Freezes = chance(r, 0.25)
-	if chance(r, 0.75) {
+	if chance(r, 0.9) { // the binary has a row cache unless a flag disables it
 		o.RowCache = 1 << 20
 	}
 	o.derivePlacement(stream(seed, concernPlacement))

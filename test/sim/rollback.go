@@ -348,7 +348,7 @@ func (w *rollback) onDivergence(c *metapb.Contest) {
 func (s *Sim) concludeRollback() {
 	w := s.rollback
 	rows, read := s.readBack()
-	checks := []func() error{s.history.check}
+	checks := []func() error{s.registers.check}
 	if read {
 		checks = append(checks, func() error { return s.checkInserts(rows) },
 			func() error { return s.checkCounters(rows) })

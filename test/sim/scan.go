@@ -67,15 +67,14 @@ func (w *worker) scanRegisters() {
 }
 
 func (w *worker) noteRegisters(epoch int, rows []kv.KeyValue, began time.Duration) {
-	seen := map[string]string{}
+	seen := map[string][]byte{}
 	for _, row := range rows {
-		seen[string(row.Key[1:])] = string(row.Value)
+		seen[string(row.Key[1:])] = row.Value
 	}
 	for i := range registerKeys {
 		name := string(userKey("k/%x/%d.0", i*2, epoch)[1:])
-		if !w.s.history.full(name) {
-			w.s.history.add(w.c.id, name, registerInput{kind: opRead},
-				registerOutput{value: seen[name]}, began, w.s.loop.now)
+		if !w.s.registers.full(name) {
+			w.s.accessed(name, readAccess(w.c.id, seen[name]), began)
 		}
 	}
 	w.s.count("scans_of_registers")

@@ -82,9 +82,8 @@ func (s *Sim) pin(n *node, answered, refused *int) (stop func()) {
 					return
 				}
 				*answered++
-				if !s.history.full(name) {
-					s.history.add(900+int(n.id), name, registerInput{kind: opRead},
-						registerOutput{value: string(r.Value)}, start, s.loop.now)
+				if !s.registers.full(name) {
+					s.accessed(name, readAccess(900+int(n.id), r.Value), start)
 				}
 			})
 		})

@@ -47,7 +47,7 @@ var sometimes = []string{
 	"outages", "rules_changed", "pauses_of_placement",
 	"transactions_ok", "transactions_conflict", "transactions_locked", "transactions_abandoned",
 	"scans_beside_transactions", "coordinators_died", "turns_ok", "locks_of_commits_seen",
-	"snapshots_exact", "snapshots_verified", "writes_torn", "sectors_lost",
+	"writes_torn", "sectors_lost",
 	"names_created", "names_taken", "keyspaces_read", "procedures_unknown-outcome",
 	"keyspaces_reclaimed", "keyspaces_revived", "modes_checked",
 	"requests_applied", "requests_found", "requests_aborted",
@@ -63,6 +63,7 @@ var sometimes = []string{
 
 // sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
 var sometimesWithoutRollbacks = []string{
+	"expiries_checked",
 	"expiring_writes", "expired_reads", "keys_expired_while_stopped", "keyspaces_compacted",
 	"backup_agents_killed", "backup_records_lost", "backup_logs_overlapped", "backup_catch_ups",
 	"backup_outages", "backup_requests_lost", "backup_responses_lost",

@@ -10,6 +10,7 @@ import (
 	flotilla "github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/test/history"
 )
 
 // txnTimeout is the deadline of one call of Txn, retries included.
@@ -81,9 +82,9 @@ type txn struct {
 	earliest time.Duration
 
 	// The current attempt.
-	tx   *flotilla.Tx
-	d    *txnOp
-	seen *txnOp // buffers the reads until their timestamp is known, at commit
+	tx         *flotilla.Tx
+	d          *txnOp
+	committing bool // its function has returned, and its commit has not
 }
 
 // transact runs a plan with the production transaction code, in a coroutine.
@@ -115,18 +116,18 @@ func (x *txn) run(ctx context.Context) error {
 }
 
 // readUnchecked reads a key without adding it to the read set.
-func readUnchecked(r flotilla.Reader, name string) (keyRead, error) {
+func readUnchecked(r flotilla.Reader, name string) (history.Row, error) {
 	got, err := r.Get([]byte(name))
 	if errors.Is(err, flotilla.ErrNotFound) {
 		err = nil
 	}
-	return keyRead{name, hlc.Timestamp(got.Version), hlc.Timestamp(r.Snapshot())}, err
+	return keyRead(name, got.Version), err
 }
 
 // readSnapshot records unchecked reads as an operation of their own, which must see one snapshot.
 func (t *transactor) readSnapshot(r flotilla.Reader, names ...string) error {
 	d := t.s.txnHistory.begin("snapshot read")
-	d.snapshot = true
+	d.order = history.Past
 	for _, name := range names {
 		read, err := readUnchecked(r, name)
 		if err != nil {
@@ -134,7 +135,7 @@ func (t *transactor) readSnapshot(r flotilla.Reader, names ...string) error {
 		}
 		d.reads = append(d.reads, read)
 	}
-	d.end = t.s.loop.now
+	d.end, d.readAt = t.s.loop.now, hlc.Timestamp(r.Snapshot())
 	return nil
 }
 
@@ -169,9 +170,9 @@ func (t *transactor) view() {
 func (x *txn) attempt(ctx context.Context, tx *flotilla.Tx) error {
 	s := x.t.s
 	if x.d != nil {
-		x.d.fail() // a retry implies that the previous attempt wrote nothing
+		x.d.failed = true // a retry implies that the previous attempt wrote nothing
 	}
-	x.tx, x.d, x.seen = tx, s.txnHistory.begin("transaction"), &txnOp{}
+	x.tx, x.d = tx, s.txnHistory.begin("transaction")
 	x.d.start = x.earliest
 	if x.attempts++; x.attempts > x.maxAttempts || x.attempts > 1 && s.quiet {
 		return errGaveUp
@@ -190,7 +191,12 @@ func (x *txn) attempt(ctx context.Context, tx *flotilla.Tx) error {
 	if err := x.env.Sleep(ctx, between(x.t.rand, 0, 20*time.Millisecond)); err != nil {
 		return err
 	}
-	return x.write()
+	if err := x.write(); err != nil {
+		return err
+	}
+	x.recordSnapshot()
+	x.committing = true
+	return nil
 }
 
 func (x *txn) write() error {
@@ -198,7 +204,11 @@ func (x *txn) write() error {
 	for i, name := range x.writes {
 		switch last := i == len(x.writes)-1; {
 		case !x.deletes || !last:
-			x.tx.Put([]byte(name), []byte(x.d.value))
+			var options []flotilla.CompareOption
+			if ttl := x.t.s.shortTTL(x.t.rand, name); ttl > 0 {
+				options = append(options, flotilla.TTL(ttl))
+			}
+			x.tx.PutWith([]byte(name), []byte(x.d.value), options...)
 		case !x.byRange:
 			x.tx.Delete([]byte(name))
 		default:
@@ -207,7 +217,7 @@ func (x *txn) write() error {
 			if err != nil {
 				return err
 			}
-			x.seen.reads = append(x.seen.reads, read)
+			x.d.reads = append(x.d.reads, read)
 			if n, err := x.tx.DeleteRange([]byte(name), []byte(name+"\x00")); err != nil {
 				return err
 			} else if n == 0 {
@@ -242,7 +252,7 @@ func (x *txn) get() error {
 		if err != nil && !errors.Is(err, flotilla.ErrNotFound) {
 			return err
 		}
-		x.seen.reads = append(x.seen.reads, keyRead{key: name, version: hlc.Timestamp(r.Version)})
+		x.d.reads = append(x.d.reads, keyRead(name, r.Version))
 	}
 	return nil
 }
@@ -260,16 +270,18 @@ func (x *txn) scan() error {
 			Key: kv.UserKey(nil, row.Key), Version: hlc.Timestamp(row.Version),
 		})
 	}
-	recordScan(x.seen, rows, x.start, x.end, 0)
+	x.d.reads = append(x.d.reads, scanned(rows, x.start, x.end)...)
 	return nil
 }
 
-// recordReads adds the reads of the current attempt to the history.
-func (x *txn) recordReads(snapshot hlc.Timestamp) {
-	x.d.reads = x.seen.reads
-	for i := range x.d.reads {
-		x.d.reads[i].readAt = snapshot
-	}
+// recordSnapshot adds the attempt's reads to the history as an operation of their own: they must
+// come from one snapshot even if the commit fails.
+func (x *txn) recordSnapshot() {
+	s := x.t.s
+	x.d.readAt = hlc.Timestamp(x.tx.Snapshot())
+	d := s.txnHistory.begin("reads of " + x.d.value)
+	d.start, d.end, d.order = x.d.start, s.loop.now, history.Past
+	d.reads, d.readAt = x.d.reads, x.d.readAt
 }
 
 // finish records the result of Txn, and starts the next operation.
@@ -281,7 +293,7 @@ func (x *txn) finish(err error) {
 	case err == nil:
 		x.d.end = s.loop.now
 	case !errors.Is(err, flotilla.ErrUnknownOutcome) || len(x.d.wrote) == 0:
-		x.d.fail()
+		x.d.failed = true
 	}
 	if err != nil || len(x.writes) < 2 || !chance(t.rand, s.options.Txns.ReadsBack) {
 		t.next()

@@ -178,17 +178,10 @@ func (e *txnEnv) Commit(ctx context.Context, m *core.Commit) (kv.Response, error
 		return kv.Response{Code: kv.CodeUnavailable}, err
 	}
 	m.Deadline = deadlineOf(ctx)
-	if m.Verify || x == nil {
-		r := e.commit(m)
-		if r.Code == kv.CodeOK && m.Verify {
-			s.count("snapshots_verified")
-		}
-		return r, ctx.Err()
+	if x == nil || !x.committing {
+		return e.commit(m), ctx.Err()
 	}
-	x.recordReads(m.Since)
-	if len(m.Current) > 0 && !m.Chosen {
-		s.count("snapshots_exact")
-	}
+	x.committing = false
 	if chance(e.rand, s.options.Txns.Deaths) {
 		e.c.fuse = 1 + e.rand.IntN(10)
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/test/history"
 )
 
 // Workload parameters.
@@ -95,7 +96,7 @@ func (w *worker) registerKey() (string, []byte) {
 	for try := 0; ; try++ {
 		i := w.s.workload.IntN(registerKeys)
 		name := fmt.Sprintf("k/%x/%d.%d", i*2, epoch, try/10)
-		if !w.s.history.full(name) {
+		if !w.s.registers.full(name) {
 			return name, userKey("%s", name)
 		}
 	}
@@ -109,9 +110,9 @@ func (w *worker) read() {
 		request.Timestamp = w.s.checker.lease.future(between(w.s.workload, 0, futureReads))
 	}
 	w.call(request, func(r *kv.Response, start time.Duration) {
-		out := registerOutput{value: string(r.Value)}
-		out.unknown = r.Code != kv.CodeOK && r.Code != kv.CodeNotFound
-		w.s.history.add(w.c.id, name, registerInput{kind: opRead}, out, start, w.s.loop.now)
+		if r.Code == kv.CodeOK || r.Code == kv.CodeNotFound {
+			w.s.accessed(name, readAccess(w.c.id, r.Value), start)
+		}
 		w.next()
 	})
 }
@@ -134,15 +135,17 @@ func (w *worker) value() string {
 
 func (w *worker) write(remove bool) {
 	name, key := w.registerKey()
-	request := blindPut(key, []byte(w.value()))
-	in := registerInput{kind: opWrite, new: w.value()}
-	if remove {
-		request = kv.Request{Verb: kv.VerbDelete, Key: key}
-		in = registerInput{kind: opDelete}
+	request := kv.Request{Verb: kv.VerbDelete, Key: key}
+	a := history.Access{Client: w.c.id, Verb: history.Put}
+	if !remove {
+		request = blindPut(key, []byte(w.value()))
+		request.Lifetime = w.s.shortLifetime(w.s.workload, name)
+		a.New, a.Expires = w.value(), request.Lifetime != 0
 	}
 	w.call(request, func(r *kv.Response, start time.Duration) {
 		if applied, unknown := outcome(r); applied || unknown {
-			w.s.history.add(w.c.id, name, in, registerOutput{unknown: unknown}, start, w.s.loop.now)
+			a.Unknown = unknown
+			w.s.accessed(name, a, start)
 		}
 		w.next()
 	})
@@ -156,10 +159,8 @@ func (w *worker) swap() {
 			w.next()
 			return
 		}
-		old := string(r.Value)
-		w.s.history.add(w.c.id, name, registerInput{kind: opRead},
-			registerOutput{value: old}, start, w.s.loop.now)
-		w.swapFrom(name, key, old)
+		w.s.accessed(name, readAccess(w.c.id, r.Value), start)
+		w.swapFrom(name, key, string(r.Value))
 	})
 }
 
@@ -167,16 +168,19 @@ func (w *worker) swapFrom(name string, key []byte, old string) {
 	request := kv.Request{
 		Verb: kv.VerbCompareAndSwap, Key: key, Value: []byte(w.value()),
 		Expect: kv.ExpectValue, Expected: []byte(old),
+		Lifetime: w.s.shortLifetime(w.s.workload, name),
 	}
 	if old == "" {
 		request.Expect = kv.ExpectAbsent
 	}
-	in := registerInput{kind: opCAS, old: old, new: w.value()}
 	w.call(request, func(r *kv.Response, start time.Duration) {
 		applied, unknown := outcome(r)
 		if applied || unknown || r.Code == kv.CodeConflict {
-			out := registerOutput{ok: applied, unknown: unknown, value: string(r.Value)}
-			w.s.history.add(w.c.id, name, in, out, start, w.s.loop.now)
+			w.s.accessed(name, history.Access{
+				Client: w.c.id, Verb: history.Swap, Old: old, New: string(request.Value),
+				Expires: request.Lifetime != 0, Value: string(r.Value), Swapped: applied,
+				Unknown: unknown,
+			}, start)
 		}
 		w.next()
 	})
