@@ -3,7 +3,7 @@
 import functools
 import math
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 
 from . import _clock
@@ -35,6 +35,10 @@ exit_deadline: ContextVar[float] = ContextVar("flotilla.exit_deadline", default=
 
 class ExitTimeout(Exception):
     """exit_deadline has passed. This is not an Error, so that no loop retries it."""
+
+
+def _nothing() -> None:
+    return None
 
 
 class Transport:
@@ -200,23 +204,30 @@ class Transport:
             return self.commit(request)
 
         def send(left: float) -> Awaitable[int]:
-            if not shared.cancelled:
-                return self.commit(request, batcher, left, shared)
-            if overwrites(request):
+            if shared.cancelled and overwrites(request):
                 return self._overwrite(request, batcher, left, shared)
-            return self._build_on(request, batcher, left, shared)
+            return self.commit(request, batcher, left, shared)
 
         return shared.order.run(request, observed, self.timeout, send)
 
-    async def _build_on(
-        self, request: Json, batcher: Batcher | None, timeout: float, ordered_by: Batcher
-    ) -> int:
-        """Commit, and forget the key's earlier cancelled writes: repeating one could undo this."""
-        repeats = ordered_by.cancelled.get(request["writes"][0]["key"], set())
-        earlier = repeats.copy()
-        version = await self.commit(request, batcher, timeout, ordered_by)
-        repeats -= earlier
-        return version
+    def cancelled(self) -> dict[str, set[Repeat]]:
+        """Return the caller's recently cancelled writes, by their encoded keys."""
+        return self.batcher().cancelled if self.batcher else {}
+
+    def superseding(self, keys: Iterable[str]) -> Callable[[], None]:
+        """Return what forgets the writes to some encoded keys that have been cancelled so far.
+
+        Call that once a later write to those keys has succeeded: a repetition could undo it.
+        """
+        if not (cancelled := self.cancelled()):
+            return _nothing
+        earlier = [(repeats, repeats.copy()) for key in keys if (repeats := cancelled.get(key))]
+
+        def forget() -> None:
+            for repeats, superseded in earlier:
+                repeats -= superseded
+
+        return forget
 
     async def _overwrite(
         self, request: Json, batcher: Batcher | None, timeout: float, ordered_by: Batcher
@@ -260,6 +271,7 @@ class Transport:
                 "commit", request, serial=serial, cluster=cluster, lane=lane, clock=clock
             )
             return int(response["version"])
+        forget = self.superseding(write["key"] for write in request["writes"])
         issued, issuer = self.recent_version() or await self.new_version(timeout, batcher, clock)
         deadline, pause = clock.now() + (timeout or self.timeout), 0.0
         while True:
@@ -295,6 +307,7 @@ class Transport:
                 raise
             else:
                 self._note_version(response["version"], response["cluster"], asked)
+                forget()
                 return int(response["version"])
             await self.runtime.wait(pause)  # the node's clock may be behind that of a new leader
             pause = min(2 * pause + 0.005, MAX_PAUSE_SECONDS)

@@ -312,7 +312,7 @@ def test_a_cancelled_write_that_was_not_sent_never_is(
     run(test, flotilla_node.endpoint)
 
 
-@pytest.mark.parametrize("later", ["put", "delete", "add"])
+@pytest.mark.parametrize("later", ["put", "delete", "add", "transact", "delete_range"])
 def test_a_cancelled_write_that_arrives_late_does_not_undo_an_overwrite(
     relay: Relay, flotilla_node: Node, monkeypatch: pytest.MonkeyPatch, later: str
 ) -> None:
@@ -328,10 +328,16 @@ def test_a_cancelled_write_that_arrives_late_does_not_undo_an_overwrite(
         cancelled = asyncio.ensure_future(db.put("k", "10"))
         await until(lambda: bool(delayed))
         cancelled.cancel()
-        if later == "add":  # a repetition would give the cancelled write a lasting effect
-            assert await db.increment("k") == 1
+        if later not in ("put", "delete"):  # a repetition would undo these
+            await asyncio.wait([cancelled])
+            if later == "add":
+                assert await db.increment("k") == 1
+            elif later == "transact":
+                await db.transact(lambda tx: (tx.put("a", ""), tx.put("k", "1")))
+            else:
+                await db.delete_range("k")
             await put_in_vain(db, "k")
-            assert await db.get("k") == b"1"
+            assert await db.get("k") == (None if later == "delete_range" else b"1")
             return
         await (db.put("k", "2") if later == "put" else db.delete("k"))
         host, port = flotilla_node.endpoint.split(":")

@@ -18,6 +18,7 @@
 
 import { randomUUID } from "node:crypto";
 
+import { AbortedWrites } from "./aborted.js";
 import { Batcher, maxCallBytes } from "./batcher.js";
 import { type Answer, Call, overdueAfter, type Request } from "./call.js";
 import { Drain } from "./drain.js";
@@ -63,6 +64,7 @@ export class Transport {
   /** Aborts when the client is closed. Every scope includes it. */
   readonly closed: Scope;
   readonly drain = new Drain();
+  readonly aborted = new AbortedWrites();
   readonly #closer = new AbortController();
   readonly #batcher: Batcher;
   readonly #lanes = {
@@ -172,7 +174,10 @@ export class Transport {
     }
     this.drain.calls++; // also in the pauses between its requests
     try {
-      return await this.#write(context, request, { timeoutMs, serial, cluster }, onAbort);
+      const forget = this.aborted.superseding(request.writes);
+      const version = await this.#write(context, request, { timeoutMs, serial, cluster }, onAbort);
+      forget();
+      return version;
     } finally {
       this.drain.calls--;
     }

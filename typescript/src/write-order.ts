@@ -22,13 +22,11 @@ import type { Key } from "./data.js";
 import { FlotillaError, OutcomeUnknown, RequestAborted, Unavailable } from "./errors.js";
 import { Queue } from "./semaphore.js";
 import { type Context, minRetryMs, type Repeat, type Transport } from "./transport.js";
-import { after, ignore, isAborted, now, type Scope, waitFor } from "./wait.js";
+import { ignore, isAborted, now, type Scope, waitFor } from "./wait.js";
 import { type CommitRequest, isTransient } from "./wire.js";
 
 // A node may refuse a larger value, which would fail the writes that it was to replace.
 const maxSharedValueLength = 4 << 20;
-// How long an aborted write is remembered. Only a stuck node or proxy delays a request for longer.
-const abortedMs = 3000;
 
 /** An overwrite is a plain put or a deletion. */
 type Kind = "overwrite" | "keepTtl" | "add" | "alone";
@@ -201,7 +199,6 @@ class KeyWrites {
 
 export class WriteOrder {
   readonly #keys = new Map<Key, KeyWrites>();
-  readonly #aborted = new Map<Key, Set<Repeat>>();
 
   constructor(private readonly transport: Transport) {}
 
@@ -220,7 +217,7 @@ export class WriteOrder {
       const timeoutMs = writes.enter(write)
         ? this.transport.route.timeoutMs
         : await this.#awaitTurn(context, writes, write);
-      version = await this.#send(context, key, writes, request, timeoutMs);
+      version = await this.#send(context, writes, request, timeoutMs);
     } finally {
       replaced = writes.leave(write, version !== undefined);
       if (writes.idle) this.#keys.delete(key);
@@ -250,21 +247,17 @@ export class WriteOrder {
 
   async #send(
     context: Context,
-    key: Key,
     writes: KeyWrites,
     request: CommitRequest,
     timeoutMs: number,
   ): Promise<bigint> {
-    if (this.#aborted.has(key) && overwrites(request)) {
-      timeoutMs = await this.#repeatAborted(context, key, timeoutMs);
-    }
-    const repeats = this.#aborted.get(key);
-    const earlier = repeats && [...repeats];
+    const [{ aborted }, key] = [this.transport, request.writes[0]?.key ?? ""];
+    const repeats = overwrites(request) ? aborted.take(key) : [];
+    if (repeats.length > 0) timeoutMs = await this.#repeatAborted(context, key, repeats, timeoutMs);
     try {
-      const onAbort = (repeat: Repeat): void => this.#noteAborted(key, repeat);
+      const onAbort = (repeat: Repeat): void => aborted.note(key, repeat);
       const version = await this.transport.commit(context, request, "", timeoutMs, onAbort);
       writes.progressAt = now();
-      earlier?.forEach((repeat) => repeats?.delete(repeat)); // it could now undo this write
       return version;
     } catch (error) {
       if (isTimeout(error)) writes.timeout = error;
@@ -273,24 +266,18 @@ export class WriteOrder {
     }
   }
 
-  #noteAborted(key: Key, repeat: Repeat): void {
-    const repeats = this.#aborted.get(key) ?? new Set<Repeat>();
-    this.#aborted.set(key, repeats.add(repeat));
-    const forget = (): void => {
-      repeats.delete(repeat);
-      if (repeats.size === 0 && this.#aborted.get(key) === repeats) this.#aborted.delete(key);
-    };
-    after(abortedMs, forget, false);
-  }
-
   /** Gives the key's aborted writes half of the time, and returns what is left. */
-  async #repeatAborted(context: Context, key: Key, timeoutMs: number): Promise<number> {
-    const [began, repeats] = [now(), this.#aborted.get(key) ?? new Set<Repeat>()];
-    const all = [...repeats];
-    repeats.clear();
+  async #repeatAborted(
+    context: Context,
+    key: string,
+    all: Repeat[],
+    timeoutMs: number,
+  ): Promise<number> {
+    const began = now();
     // A failure is final too, unless the cluster is unavailable.
     await Promise.allSettled(all.map((repeat) => repeat(context, timeoutMs / 2)));
-    if (isAborted(context.scope)) for (const repeat of all) this.#noteAborted(key, repeat);
+    if (isAborted(context.scope))
+      for (const repeat of all) this.transport.aborted.note(key, repeat);
     return Math.max(began + timeoutMs - now(), timeoutMs / 2);
   }
 }

@@ -156,19 +156,23 @@ test("a write that waits for an earlier one can be aborted, and is then not sent
 test("an aborted write that arrives late does not undo an overwrite", async (rig) => {
   const error = { code: "TOO_LARGE", message: "too large", maybe_applied: false };
   const tooLarge = JSON.stringify({ error });
+  // A repetition would undo the write.
+  const thenPutInVain = (key, write, left) => [
+    key,
+    async (db, aborted) => {
+      await aborted;
+      await write(db);
+      await assert.rejects(db.put(key, new Uint8Array(1000)), /too large/);
+      assert.equal(await textOf(rig.db, key), left);
+    },
+    "10",
+  ];
   for (const [key, later, wanted] of [
     ["put", (db) => db.put("put", "2"), "2"],
     ["delete", (db) => db.delete("delete"), undefined],
-    // A repetition would give the aborted write a lasting effect.
-    [
-      "add",
-      async (db) => {
-        assert.equal(await db.increment("add"), 1n);
-        await assert.rejects(db.put("add", new Uint8Array(1000)), /too large/);
-        assert.equal(await textOf(rig.db, "add"), "1");
-      },
-      "10",
-    ],
+    thenPutInVain("add", (db) => db.increment("add"), "1"),
+    thenPutInVain("tx", (db) => db.transact((tx) => tx.put("tx", "1")), "1"),
+    thenPutInVain("range", (db) => db.deleteRange("range"), undefined),
   ]) {
     const delayed = gate();
     const proxy = await rig.server(async (path, message, response) => {
@@ -182,7 +186,7 @@ test("an aborted write that arrives late does not undo an overwrite", async (rig
     const aborted = assert.rejects(db.put(key, "10", { signal: controller.signal }));
     await delayed;
     controller.abort();
-    await Promise.all([aborted, later(db)]);
+    await Promise.all([aborted, later(db, aborted)]);
     await delayed.forward();
     assert.equal(await textOf(rig.db, key), wanted);
   }
