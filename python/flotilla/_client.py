@@ -288,7 +288,7 @@ class AsyncClient:
         """Delete the keys with a prefix, or those in [start, end), or all. It is not atomic.
 
         The bounds are full keys, within the prefix if there is one. With one bound, name the open
-        side: from_start or to_end. The result is the number of keys that the last attempt deleted.
+        side: from_start or to_end. The result is the number of deleted keys.
         The call outlasts the timeout while it makes progress.
         """
         span = Span.to_delete(prefix, start, end, from_start, to_end, all_keys)

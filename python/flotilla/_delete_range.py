@@ -1,5 +1,7 @@
 """Range deletions, which go on while they make progress."""
 
+from base64 import b64decode
+
 from ._errors import Error, InvalidArgument, OutcomeUnknown
 from ._scan import FIRST_PAGE_BYTES
 from ._transport import Transport
@@ -21,15 +23,29 @@ def _selection(span: Span) -> Json:
     return {"span": {"start": encode(span.start)}, "to_end": True}
 
 
+async def _count(transport: Transport, read: Json, first: Json) -> int:
+    """Return the number of keys at the snapshot of a read's first page."""
+    count, page = len(first["rows"]), first
+    while page["cursor"]:
+        request = {**read, "snapshot": first["snapshot"], "cursor": page["cursor"]}
+        page = await transport.read(request, cluster=first["cluster"])
+        count += len(page["rows"])
+    return count
+
+
 async def delete_range(transport: Transport, span: Span) -> int:
     read = {"spans": [span.to_json()], "keys_only": True}
-    page = await transport.read(read, FIRST_PAGE_BYTES)
+    forget = transport.superseding(key for key in transport.cancelled() if b64decode(key) in span)
+    first = page = await transport.read(read, FIRST_PAGE_BYTES)
     # With a snapshot, a repeated request spares the keys that are written in the meantime.
     snapshot, cluster = page["snapshot"], page["cluster"]
     request = {**_selection(span), "snapshot": snapshot}
-    started = False
+    # A response counts only the keys of its own attempt. If there were others, the result is the
+    # number of keys at the snapshot. They are counted early, while the cluster still has that.
+    started, total = False, None
     try:
         while True:
+            attempts: set[object] = set()
             try:
                 response = await transport.call(
                     "delete-range",
@@ -38,13 +54,21 @@ async def delete_range(transport: Transport, span: Span) -> int:
                     serial=True,
                     overdue=transport.timeout / 2,
                     cluster=cluster,
+                    in_doubt=attempts,
                 )
-                return int(response["deleted"])
+                break
             except OutcomeUnknown:
                 started, before = True, _first_left(page, snapshot)
                 page = await transport.read(read, FIRST_PAGE_BYTES)
                 if _first_left(page, snapshot) == before:
                     raise
+                if total is None:
+                    total = await _count(transport, read, first)
+        forget()
+        if total is None and len(attempts) > 1:
+            started = True
+            total = await _count(transport, read, first)
+        return int(response["deleted"]) if total is None else total
     except Error as error:
         if started and not error.maybe_applied:
             raise OutcomeUnknown(f"some keys may have been deleted, then: {error}") from error
