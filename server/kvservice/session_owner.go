@@ -67,9 +67,17 @@ func (k *Service) refuseSession(id uint64, perms *access.Set) *kv.Response {
 
 // AuthorizeSession returns nil if a caller may use the session with this row, or else the refusal.
 func AuthorizeSession(id uint64, row []byte, perms *access.Set) *kv.Response {
+	if perms == nil || perms.Global()&access.Admin != 0 {
+		return nil
+	}
 	var s metapb.Session
-	_ = proto.Unmarshal(row, &s) // a corrupt row has no owner
-	if perms == nil || s.Owner == "" || s.Owner == perms.Name() || perms.Global()&access.Admin != 0 {
+	if err := proto.Unmarshal(row, &s); err != nil {
+		return &kv.Response{
+			Code:    kv.CodeDenied,
+			Message: fmt.Sprintf("the owner of session %016x cannot be read (%v): start a new session; an administrator can end this one", id, err),
+		}
+	}
+	if s.Owner == "" || s.Owner == perms.Name() {
 		return nil
 	}
 	return &kv.Response{
