@@ -12,6 +12,9 @@ import (
 // variable was not set. protojson takes it for an omitted field, and the call would then lose a
 // condition, a TTL, a session or a bound. body must be valid JSON, and request its decoded form.
 func refuseMissing(body []byte, request proto.Message) error {
+	if !bytes.Contains(body, []byte("null")) && !bytes.Contains(body, []byte(`""`)) {
+		return nil // as for nearly every request, which so avoids a pass over its fields
+	}
 	const space = " \t\r\n"
 	for {
 		field, rest, found := nextString(body)
@@ -37,7 +40,8 @@ func mayBeNull(field string, request proto.Message) bool {
 		_, deletes := request.(*apipb.DeleteRangeRequest)
 		return !deletes
 	case "span", "spans", "keys", "limit", "reverse", "keys_only", "keysOnly", "cursor", "name",
-		"max_bytes", "maxBytes", "max_read_bytes", "maxReadBytes", "retry_token", "retryToken":
+		"max_bytes", "maxBytes", "max_read_bytes", "maxReadBytes", "retry_token", "retryToken",
+		"view_token", "viewToken":
 		return true
 	}
 	return false
