@@ -83,9 +83,8 @@
 //   - A read fixes its timestamp and advances the clock to it before it checks the lease or starts
 //     a ReadIndex. It waits for writes in flight at or below that timestamp, opens its iterator,
 //     and then rechecks the bounds, the GC threshold and that the replica exists. Its linearization
-//     point is when the timestamp is fixed. Only a get of the newest value skips the wait: it is
-//     ordered before the writes in flight to its key, unless one may be committed
-//     (read.readBelowWrites).
+//     point is when the timestamp is fixed. Only a keyspace query skips the wait: it is ordered
+//     before the writes in flight, unless one may be committed (read.readBelowWrites).
 //   - Apply depends only on the entry and the applied state, so every replica accepts and rejects
 //     the same entries.
 //

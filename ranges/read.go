@@ -22,7 +22,7 @@ import (
 //   - Confirm leadership with the lease (read_lease.go) or a ReadIndex. The ReadIndex frames carry
 //     a stamp at or above the timestamp, so any later leader writes above it.
 //   - Wait until the committed entries are applied, and check the bounds.
-//   - Wait for the writes in flight at or below the timestamp, or read below them.
+//   - Wait for the writes in flight at or below the timestamp.
 //   - Open the iterator and check again.
 type read struct {
 	r          *Replica
@@ -30,23 +30,19 @@ type read struct {
 	done       func(*kv.Response)
 	term       ids.Term // the term in which ts was fixed
 	ts         hlc.Timestamp
-	original   hlc.Timestamp // if not 0, ts before it was lowered; see readBelowWrites
-	start, end []byte        // clipped to the range; an empty end means the single key start
-	leased     bool          // served under the lease, without a ReadIndex
-	follower   bool          // served as a follower read
-	raised     bool          // ts was raised to a commit timestamp; see awaitsCommits
-	keepAlive  bool          // a keep-alive's read of its session, which bypasses the read queue
+	start, end []byte // clipped to the range; an empty end means the single key start
+	leased     bool   // served under the lease, without a ReadIndex
+	follower   bool   // served as a follower read
+	raised     bool   // ts was raised to a commit timestamp; see awaitsCommits
+	keepAlive  bool   // a keep-alive's read of its session, which bypasses the read queue
 
 	queued time.Duration  // when a scan entered the read queue
 	it     *mvcc.Iterator // set by readView.open
 
 	// Used on the caller's goroutine; see read_lease.go.
-	expires bool // the range has versions with an expiry
-	handled bool // answered, or handed to another goroutine
-	slow    bool // must go to the Raft worker
-	// below is true if a get that conflicts with writes in flight may still be served from a cached
-	// row that predates them.
-	below      bool
+	expires    bool           // the range has versions with an expiry
+	handled    bool           // answered, or handed to another goroutine
+	slow       bool           // must go to the Raft worker
 	cached     bool           // a get that uses the row cache instead of bypassing it
 	hash       uint64         // hash of a get's key
 	word       uint64         // value of the key's stripe counters before ts was fixed
@@ -146,6 +142,7 @@ func (rd *read) ReadReady(err error) {
 // runs again after each wait, because a split may have been applied in the meantime.
 func (rd *read) Granted() {
 	r := rd.r
+	rd.word = missed // only a get that has found its stripe idle caches its row
 	s := r.state.Load()
 	if !s.lead.isLeader || s.destroyed || !s.initialized() || s.missesLocks() {
 		rd.answer(r.notLeader(false))
@@ -182,41 +179,22 @@ func (s *state) missesLocks() bool {
 	return !s.lead.ready && !canary.On(canary.TxnReadsBeforeLocks)
 }
 
-// readBelowWrites lowers a get's timestamp below the writes in flight to its key, so that gets of a
-// constantly written key do not have to wait.
+// readBelowWrites lowers a keyspace query's timestamp below the writes in flight, because every
+// write to a keyspace would otherwise delay every query.
 //
-// This is linearizable. None of those writes has been acknowledged, so the get may be ordered
-// before them. It sees every acknowledged write, because writes to one key take their timestamps,
-// apply and finish in the same order on the Raft worker, so finished writes are below unfinished
-// ones. No other reader has seen the newer writes, because no node shows a write before it has
-// committed, and the get waits if one of them may have. Multi-key reads, and gets that specify or
-// report a snapshot timestamp, must reflect that timestamp and therefore wait. So does a get whose
-// value expires in between.
+// This is linearizable. A keyspace has no locks and no expiries, so its log orders everything that
+// a client can see, and the query waits if a write in flight may be committed. A get never passes a
+// write: expiries and the quiet check (read_quiet.go) rely on that.
 func (rd *read) readBelowWrites(s *state) bool {
-	// A write that finished since the read began may be above its timestamp. The row would then not
-	// be the newest, and must not be cached.
-	before := rd.word
-	rd.word = missed
-	one := rd.req.Verb == kv.VerbGet || rd.req.Verb == kv.VerbAsk
-	if !one || !rd.newestWanted() || rd.original != 0 || canary.On(canary.ReadSkipsLatches) {
+	if rd.req.Verb != kv.VerbAsk || !rd.newestWanted() || canary.On(canary.ReadSkipsLatches) {
 		return false
 	}
 	ts, ok := rd.r.latches.Below(string(rd.req.Key), rd.ts)
 	if !ok || ts <= s.threshold || ts < rd.ts && rd.r.group().MayTrailFollowers() {
 		return false
 	}
-	rd.original, rd.ts = rd.ts, ts
-	if ended(rd.r.table.stripes.of(rd.hash).word.Load()) == ended(before) && !rd.isBelowLock() {
-		rd.word = before
-	}
+	rd.ts = ts
 	return true
-}
-
-// isBelowLock reports whether a get that need not wait may have a lock above its timestamp. Its row
-// must not be cached. If the get began after announceLock, the row's stamp would stay valid until
-// the lock is resolved, and the transaction may be acknowledged before that.
-func (rd *read) isBelowLock() bool {
-	return rd.r.inFlight.locks.Load() > 0 && rd.r.latches.Locked(string(rd.req.Key))
 }
 
 // admit checks the bounds and clips the span to them. It returns a response if there is nothing to
@@ -359,11 +337,6 @@ func (r *Replica) serveReads(list []*read) {
 		case resp == nil:
 			rd.checkClosed(now)
 			resp = rd.serve()
-			if kv.Expired(resp.Expiry, rd.original) && !canary.On(canary.ExpiryBelowWrites) {
-				rd.ts, rd.leased = rd.original, false
-				rd.queue() // it will wait for the writes in flight; see expiry.go
-				continue
-			}
 			rd.toCache(now, resp)
 			if rd.follower && resp.Code == kv.CodeUnavailable {
 				// After a disk error, only a redirect makes the client try another replica.

@@ -1,13 +1,16 @@
 package ranges
 
 import (
+	"bytes"
 	"fmt"
 	"sync/atomic"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store/mvcc"
 	"github.com/flotilla-kv/flotilla/store/rowcache"
 )
 
@@ -15,21 +18,12 @@ import (
 // shows whether it is still the newest acknowledged version. It consists of the term and generation
 // in which the row was read, and the number of finished writes in its stripe.
 //
-// Within a term, only this leader's writes change the range's rows. Each write is announced in its
-// stripe and permanently changes the count when it finishes. A row can therefore also serve gets
-// while its key is being written: such a get is ordered before the writes in flight, if no reader
-// has seen them (read.writesAreUnseen). Follower applies, snapshots and removals do not change
-// stamps, but they happen in other terms, where the row is not served. Splits and merges, between
-// which other nodes could write the keys, raise the generation. Garbage collection never removes a
-// newest value.
-//
-// A row is inserted only if no write finished in its stripe between just before the read fixed its
-// timestamp and the point when it had waited for the writes in flight, or moved below them
-// (read.readBelowWrites). In that case no version above the timestamp was visible and none at or
-// below it was missing, so the row is the newest. If a write finishes while the row is being read,
-// the row gets the earlier stamp, which never matches again. A timestamp that the client chose may
-// be in the past, so such a get also checks that its iterator has no newer version (read.lookUp).
-// A get that finds its key locked does not insert its row (read.isBelowLock).
+// A get uses and fills the cache only if its stripe has no write or lock in flight after its
+// timestamp is fixed, and none has finished since just before. A hit therefore returns what the
+// iterator would, which builds with assertions verify. Within a term and a generation, only this
+// leader's writes change the rows, and each changes its stripe's count for good. Garbage collection
+// never removes a newest value. A timestamp that the client chose may be in the past, so such a get
+// fills the cache only if its iterator has no newer version (read.lookUp).
 //
 // The generation must also stay the same from before the timestamp is fixed until the read ends. A
 // key that left in a split and returned in a merge may have been written on another node, above the
@@ -54,21 +48,15 @@ func (rd *read) stamp(s *state) rowcache.Stamp {
 
 // fromCache answers a get from the cache, or returns nil.
 func (rd *read) fromCache() *kv.Response {
-	// With writes in flight, a hit also saves a handoff to the Raft worker, so it is worth trying
-	// even if the hit rate is low.
-	if !rd.cached && !rd.below || rd.word == missed || rd.ts <= rd.state.threshold {
+	if !rd.cached || rd.word == missed || rd.ts <= rd.state.threshold {
 		return nil
 	}
 	row, ok := rd.r.table.rows.Lookup(rd.hash, rd.r.id, rd.req.Key, rd.stamp(rd.state), rd.ts)
 	if !ok || kv.Expired(row.Expiry, rd.ts) && !canary.On(canary.ExpiryIgnoredByCache) {
 		return nil
 	}
-	if s, key := rd.state, rd.req.Key; rd.below &&
-		(s.hides(key, row.Version) || s.spans.hide(key, nil, row.Version)) {
-		return nil // that version is no valid snapshot
-	}
-	if rd.below {
-		rd.ts = row.Version // read at the cached version, which is below all writes in flight
+	if invariant.Enabled && !canary.On(canary.StaleRow) { // the checkers must find that bug
+		rd.assertStored(row)
 	}
 	rd.witness()
 	rd.r.countRead(rd.req.Key, nil, len(rd.req.Key)+len(row.Value))
@@ -76,6 +64,23 @@ func (rd *read) fromCache() *kv.Response {
 		Found: true, Timestamp: row.Version, Value: row.Value, Instant: rd.snapshotTimestamp(),
 		Count: rd.exact(), Expiry: row.Expiry,
 	}
+}
+
+// assertStored checks a cached row against the engine.
+func (rd *read) assertStored(row rowcache.Row) {
+	it, err := mvcc.NewIterator(rd.r.table.cfg.Store.State().DB(), nil, nil)
+	if err != nil {
+		return
+	}
+	defer rd.r.table.closeView(&readView{all: it})
+	if now, there := rd.r.afterOpen(); !there || rd.checkAgain(now, rd.state) != nil {
+		return
+	}
+	v, _, err := it.Get(rd.req.Key, rd.ts)
+	invariant.Check(err != nil || v.Timestamp == row.Version && !v.Tombstone &&
+		v.Expiry == row.Expiry && bytes.Equal(v.Value, row.Value),
+		"%v: at %d the row cache has version %d of %q, and the engine has %d",
+		rd.r.id, rd.ts, row.Version, rd.req.Key, v.Timestamp)
 }
 
 // toCache inserts a get's result into the cache. The cache and the response share the value, and
@@ -156,7 +161,7 @@ const (
 	stripeEnd = 1<<stripeBits - 1
 )
 
-// quiet reports whether a word shows no write in flight.
+// quiet reports whether a word shows no write or lock in flight.
 func quiet(word uint64) bool { return word&stripeEnd == 0 }
 
 // ended returns a word's count of finished writes.

@@ -303,9 +303,8 @@ func TestRowFromTheCacheEndsWithAnyWriteOfItsKey(t *testing.T) {
 	w.check()
 }
 
-// A key that is written constantly is still served from the cache. Until a write in flight is
-// acknowledged, gets return the row from before it.
-func TestARowIsServedWhileItsKeyIsBeingWritten(t *testing.T) {
+// A get waits for a write in flight, although the cache has the row from before it.
+func TestARowIsNotServedWhileItsKeyIsBeingWritten(t *testing.T) {
 	t.Parallel()
 	w := threeNodes(t, func(c *Config) { c.RowCacheBytes = 1 << 20 })
 	w.lease = leased
@@ -315,20 +314,13 @@ func TestARowIsServedWhileItsKeyIsBeingWritten(t *testing.T) {
 	l := w.leader(2)
 	l.put("k", "0")
 	for i := range 5 {
-		old, next := fmt.Sprint(i), fmt.Sprint(i+1)
+		next := fmt.Sprint(i + 1)
 		l.warm("k")
 		put := l.start(l.putRequest("k", next))
 		l.step() // evaluated, proposed, on the wire
-		hits := l.table.RowCache().Hits
-		if r := l.read("k", 0); string(r.Value) != old || put.count != 0 {
-			t.Fatalf("read %q instead of %q", r.Value, old)
-		}
-		if l.table.RowCache().Hits == hits {
-			t.Fatal("the row did not come from the cache")
-		}
-		w.runUntilIdle()
-		if r := l.read("k", 0); string(r.Value) != next || put.count != 1 {
-			t.Fatalf("read %q after %q was acknowledged", r.Value, next)
+		get := l.start(&kv.Request{Verb: kv.VerbGet, Key: key("k")})
+		if w.runUntilIdle(); string(get.resp.Value) != next || put.count != 1 {
+			t.Fatalf("read %q instead of %q", get.resp.Value, next)
 		}
 	}
 	w.check()

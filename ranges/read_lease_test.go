@@ -1,7 +1,6 @@
 package ranges
 
 import (
-	"fmt"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -157,9 +156,8 @@ func TestLeaseReadWaitsForWritesInFlightOnly(t *testing.T) {
 	w.check()
 }
 
-// Gets of a key that is written all the time do not wait for the writes, and see each write as
-// soon as it is acknowledged.
-func TestAGetDoesNotWaitForWritesOfItsKey(t *testing.T) {
+// A get waits for the writes that precede it, and for no later ones, so a busy key cannot starve it.
+func TestAGetWaitsOnlyForEarlierWritesOfItsKey(t *testing.T) {
 	t.Parallel()
 	w := threeNodes(t, nil)
 	w.lease = leased
@@ -167,28 +165,17 @@ func TestAGetDoesNotWaitForWritesOfItsKey(t *testing.T) {
 	l.put("k", "0")
 	first := l.start(l.putRequest("k", "1"))
 	l.step()
-	second := l.start(l.putRequest("k", "2"))
-	l.step() // both are evaluated, in different entries
-	seen := "0"
-	for range 100 {
-		acknowledged := fmt.Sprint(first.count + second.count) // writes acknowledged when the get arrives
-		get := l.start(&kv.Request{Verb: kv.VerbGet, Key: key("k")})
-		l.step()
-		if get.count != 1 {
-			t.Fatalf("a get waits, with %s writes acknowledged", acknowledged)
-		}
-		now := string(get.resp.Value)
-		if now < seen || now < acknowledged {
-			t.Fatalf("read %q after %q, with %s writes acknowledged", now, seen, acknowledged)
-		}
-		if seen = now; seen == "2" {
-			break
-		}
+	var second *call
+	got, acknowledged := "", 0
+	l.table.Submit(&kv.Request{Verb: kv.VerbGet, Key: key("k")}, func(r *kv.Response) {
+		got, acknowledged = string(r.Value), first.count+second.count
+	})
+	for i := 0; i < 100 && first.count == 0; i++ {
+		second = l.start(l.putRequest("k", "2"))
 		w.once()
 	}
-	w.runUntilIdle()
-	if first.count != 1 || second.count != 1 {
-		t.Fatal("the writes have not finished")
+	if w.runUntilIdle(); got != "1" || acknowledged != 1 {
+		t.Fatalf("read %q after %d acknowledgements", got, acknowledged)
 	}
 	w.check()
 }

@@ -89,12 +89,9 @@ func (w *pendingWrite) announce(key []byte) {
 	w.announced = append(w.announced, s)
 }
 
-// announceLock is like announce, for a key being locked, and also invalidates the key's cached
-// rows. A cached row stays valid during an ordinary write, but a transaction may be acknowledged
-// before its locks are resolved here.
+// announceLock is like announce, for a key being locked.
 func (w *pendingWrite) announceLock(key []byte) {
 	w.announce(key)
-	w.announced[len(w.announced)-1].word.Add(stripeEnd + 1)
 	w.r.inFlight.locks.Add(1)
 }
 
@@ -103,14 +100,8 @@ func (w *pendingWrite) retract() {
 	if len(w.announced) == 0 {
 		return
 	}
-	// Update the counters in two passes: first count the write as finished in every stripe, which
-	// invalidates the cached rows, and only then decrement the in-flight counts. No reader can then
-	// see the write to one key and a stale cached row for another.
 	for _, s := range w.announced {
-		s.word.Add(stripeEnd + 1)
-	}
-	for _, s := range w.announced {
-		s.word.Add(^uint64(0)) // subtract 1
+		s.word.Add(stripeEnd)
 	}
 	if w.hold.Owner != nil {
 		w.r.inFlight.unlocked.Store(uint64(w.r.table.cfg.Clock.Peek()))

@@ -4,8 +4,6 @@ package canary
 const (
 	// the row cache serves a value that has expired
 	ExpiryIgnoredByCache Bug = "expiry-ignored-by-cache"
-	// a get that reads below a write in flight returns a value that expired after that write
-	ExpiryBelowWrites Bug = "expiry-below-writes"
 	// a leader whose clock is stuck at its durable bound decides what has expired
 	ExpiryOnStuckClock Bug = "expiry-on-stuck-clock"
 	// a write is not evaluated again when a value expires before it takes its timestamp
@@ -28,7 +26,7 @@ const (
 
 func expiryBugs() []Bug {
 	return []Bug{
-		ExpiryIgnoredByCache, ExpiryBelowWrites, ExpiryOnStuckClock, ExpiryBeforeTimestamp,
+		ExpiryIgnoredByCache, ExpiryOnStuckClock, ExpiryBeforeTimestamp,
 		ExpiryUnconfirmed, ExpiryNotValidated, ExpiryPassesLock, ExpiryDeletesRenewed,
 		ExpiryHiddenByBlindPut, ExpiryFromLock, ExpiryKeptBlindly,
 	}

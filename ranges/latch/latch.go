@@ -31,9 +31,8 @@ import (
 // locks. A lock request therefore waits only for holds that are certain to end, and is refused
 // otherwise (Lock). AbortWaiters bounds the wait for a lock.
 //
-// A get or scan acquires no hold. Once leadership is confirmed, it either waits for the writes
-// evaluated at or below its timestamp, or moves its timestamp below them. A write that has not been
-// evaluated yet will get a higher timestamp.
+// A get or scan acquires no hold. Once leadership is confirmed, it waits for the writes evaluated
+// at or below its timestamp. A write that has not been evaluated yet will get a higher timestamp.
 type Latches struct {
 	writes, reads index
 	arrivals      uint64 // holds entered so far
