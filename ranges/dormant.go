@@ -59,6 +59,8 @@ type dormancy struct {
 	marks *dormant.Set
 	step  atomic.Uint32 // counts the calls of MaintainDormancy; it is the clock of Replica.touch
 
+	started highWater // a timestamp from when the node found its marks; see read_quiet.go
+
 	loads, unloads, reads atomic.Uint64
 	electing              atomic.Int64 // the replicas with sleeper.electing
 	throttled             atomic.Int64 // this step's requests, if the node is far above its limit
@@ -105,6 +107,7 @@ func (t *Table) openMarks() {
 
 // startMarks adds the marks that Start has found, after the other replicas.
 func (t *Table) startMarks(marks []dormant.Mark, loaded []*Replica) error {
+	t.dormancy.started.raise(t.cfg.Clock.Peek() + 1)
 	if a, b := t.dormancy.marks.Fill(marks); a != 0 {
 		return fmt.Errorf("load %v: its span overlaps that of %v", b, a)
 	}

@@ -54,6 +54,13 @@ func isRepeatable(req *kv.Request) bool {
 	return req.Verb == kv.VerbGet || req.Verb == kv.VerbScan && req.Timestamp == 0 && !probe
 }
 
+// isReadOften counts a request for a dormant range, and reports whether to load the range for it.
+func (t *Table) isReadOften(e *dormant.Entry, req *kv.Request) bool {
+	z := &t.dormancy
+	return isRepeatable(req) && z.marks.CountGet(e, uint8(z.step.Load()/getPeriod)) >= wakingGets &&
+		z.marks.MayElect(e)
+}
+
 // readDormant serves a request from a dormant replica. It returns false if the request needs the
 // range's leader.
 func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Response)) bool {
@@ -62,11 +69,10 @@ func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Res
 	case kv.VerbRefresh:
 		return t.refreshDormant(e, req, done)
 	default:
-		return false
-	}
-	z := &t.dormancy
-	if isRepeatable(req) && z.marks.CountGet(e, uint8(z.step.Load()/getPeriod)) >= wakingGets &&
-		z.marks.MayElect(e) {
+		if req.IsHold() || req.Verb == kv.VerbReserve && req.Flags&kv.FlagDone != 0 {
+			t.holdDormant([]byte(e.Mark.End()), req, done)
+			return true
+		}
 		return false
 	}
 	view := t.viewOf(e)
@@ -92,11 +98,15 @@ func (t *Table) readDormant(e *dormant.Entry, req *kv.Request, done func(*kv.Res
 	default:
 		rd.ts, err = t.cfg.Clock.Now()
 	}
+	confirmAt := rd.ts
+	if rd.idle = rd.checksQuiet(); rd.idle && err == nil {
+		confirmAt, err = t.cfg.Clock.Now() // as for a refresh
+	}
 	if err != nil {
 		rd.answer(t.versionError(req.Timestamp, err))
 		return true
 	}
-	return t.whenConfirmed(view, req, rd.ts, done, func() {
+	return t.whenConfirmed(view, req, confirmAt, done, func() {
 		if resp := rd.admit(s); resp != nil {
 			rd.answer(resp)
 		} else {
@@ -124,7 +134,11 @@ func (t *Table) refreshDormant(e *dormant.Entry, req *kv.Request, done func(*kv.
 		return true
 	}
 	return t.whenConfirmed(view, req, ts, done, func() {
-		t.cfg.Execute(func() { f.validate(s) })
+		if f.proven = f.mayBeProven(); f.proven { // nothing has happened since the stamp
+			f.succeed()
+		} else {
+			t.cfg.Execute(func() { f.validate(s) })
+		}
 	})
 }
 

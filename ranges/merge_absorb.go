@@ -145,6 +145,7 @@ func (r *Replica) publishAbsorb(next *state, a *stagedAbsorb) {
 	// A read of the right half that was admitted before the freeze may not have opened its iterator
 	// yet, and must not see changes made by the merged range.
 	x.reads.replace()
+	r.beginServing()
 	t.mu.Lock()
 	t.mu.spans.remove(x.descriptor().GetStart())
 	delete(t.mu.byID, x.id)

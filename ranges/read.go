@@ -36,6 +36,11 @@ type read struct {
 	raised     bool   // ts was raised to a commit timestamp; see awaitsCommits
 	keepAlive  bool   // a keep-alive's read of its session, which bypasses the read queue
 
+	// For a get's quiet check; see read_quiet.go.
+	idle  bool          // the key was found without a write or lock in flight, after ts was fixed
+	held  bool          // a hold has kept the key stable
+	newer hlc.Timestamp // the key's newest version, if that is above ts
+
 	queued time.Duration  // when a scan entered the read queue
 	it     *mvcc.Iterator // set by readView.open
 
@@ -87,6 +92,10 @@ func (rd *read) Run() {
 	if s.lead.term != rd.term {
 		rd.answer(r.notLeader(false))
 		return
+	}
+	if c := (kv.Check{Key: rd.req.Key}); rd.releasesHold() {
+		rd.held = r.isHeld(rd.req.Ticket, c, quietSince(rd.req))
+		r.releaseHolds(rd.req.Ticket, c)
 	}
 	pass := rd.req.Verb == kv.VerbReadTimestamp && r.inFlight.splits.Load() > 0
 	if !pass && s.leads() && r.holdsLease(rd.term, rd.ts) {
@@ -170,6 +179,7 @@ func (rd *read) Granted() {
 	if invariant.Enabled {
 		rd.assertUnlocked()
 	}
+	rd.idle = rd.checksQuiet() && r.isIdle(rd.req.Key)
 	r.reads.push(rd, r)
 }
 
@@ -411,15 +421,15 @@ func (rd *read) serve() *kv.Response {
 
 func (rd *read) verb() *verb { return &rd.r.table.verbs[rd.req.Verb] }
 
-// lookUp returns a get's version. A get at a given timestamp may cache its row only if the key has
-// no version above that, so it looks at the newest first.
+// lookUp returns a get's version. A get at a given timestamp may cache its row, or be quiet, only
+// if the key has no version above that, so it looks at the newest first.
 func (rd *read) lookUp(it *mvcc.Iterator) (v mvcc.Version, found bool, err error) {
-	if rd.cached && rd.req.Timestamp != 0 && rd.word != missed {
+	if rd.cached && rd.req.Timestamp != 0 && rd.word != missed || rd.checksQuiet() {
 		newest, v, err := it.Newest(rd.req.Key)
 		if err != nil || v.Timestamp <= rd.ts {
 			return v, newest.Found && v.LiveAt(rd.ts), err
 		}
-		if !canary.On(canary.CachesOldSnapshot) {
+		if rd.newer = v.Timestamp; !canary.On(canary.CachesOldSnapshot) {
 			rd.word = missed
 		}
 	}
@@ -436,6 +446,7 @@ func (rd *read) get(it *mvcc.Iterator) *kv.Response {
 		return &kv.Response{
 			Code: kv.CodeNotFound, Timestamp: rd.ts,
 			Instant: rd.snapshotTimestamp(), Count: rd.exact(),
+			Quiet: rd.isQuiet(v.Timestamp, v.Expiry),
 		}
 	}
 	if refusal := rd.req.ReserveResponse(len(v.Value)); refusal != nil {
@@ -443,7 +454,7 @@ func (rd *read) get(it *mvcc.Iterator) *kv.Response {
 	}
 	return &kv.Response{
 		Found: true, Timestamp: v.Timestamp, Value: bytes.Clone(v.Value), Expiry: v.Expiry,
-		Instant: rd.snapshotTimestamp(), Count: rd.exact(),
+		Instant: rd.snapshotTimestamp(), Count: rd.exact(), Quiet: rd.isQuiet(v.Timestamp, v.Expiry),
 	}
 }
 

@@ -62,7 +62,7 @@ func (rd *read) fromCache() *kv.Response {
 	rd.r.countRead(rd.req.Key, nil, len(rd.req.Key)+len(row.Value))
 	return &kv.Response{
 		Found: true, Timestamp: row.Version, Value: row.Value, Instant: rd.snapshotTimestamp(),
-		Count: rd.exact(), Expiry: row.Expiry,
+		Count: rd.exact(), Expiry: row.Expiry, Quiet: rd.isQuiet(row.Version, row.Expiry),
 	}
 }
 
@@ -144,16 +144,20 @@ func (t *Table) RowCache() rowcache.Stats { return t.rows.Stats() }
 // Keys that share a stripe are indistinguishable, so a read may go to the worker unnecessarily, but
 // it never misses a write.
 
-// stripeCount is the number of stripes per node, 128 KiB in total. With 1,000 writes in flight, one
+// stripeCount is the number of stripes per node, 256 KiB in total. With 1,000 writes in flight, one
 // get in 16 finds its stripe busy because of another key. Stripes are not padded to cache lines,
-// which would take 1 MiB. False sharing is rare, because each cache line holds only 8 of the 16,384
+// which would take 1 MiB. False sharing is rare, because each cache line holds only 4 of the 16,384
 // stripes.
 const stripeCount = 1 << 14
 
 // stripe packs two counters into one word: writes in flight in the low stripeBits bits, and
 // finished writes in the rest. The finished count wraps only after 2^40 writes, so if the word
 // showed no write in flight and is unchanged, no write has touched the stripe.
-type stripe struct{ word atomic.Uint64 }
+type stripe struct {
+	word atomic.Uint64
+	// unlocked is inFlight.unlocked for the stripe's keys. It is published before word changes.
+	unlocked highWater
+}
 
 const (
 	stripeBits = 24
@@ -187,9 +191,13 @@ type inFlight struct {
 	// term. It is published before the transaction's locks are released; see "Rules for reads" in
 	// txn.go.
 	resolved atomic.Uint64
-	// unlocked is the clock reading when locks were last released. It is published before locks is
-	// decremented; see read.exact.
+	// unlocked is a timestamp from when locks were last released. It is published before locks and
+	// the stripes are decremented; see read.exact and read_quiet.go.
 	unlocked atomic.Uint64
+	// finished is at or above unlocked, and the timestamps of this leader's finished writes.
+	finished highWater
+	// serving is a timestamp from when this leader began to serve all of its keys.
+	serving highWater
 }
 
 // resolvedAt records a commit timestamp. It must run on the Raft worker.

@@ -35,10 +35,13 @@ func (t *Table) route(req *kv.Request, done func(*kv.Response)) *Replica {
 	if resp == nil && t.verbs[req.Verb].onNode != nil {
 		t.verbs[req.Verb].onNode(t, req, done)
 		return nil
+	} else if resp == nil && req.Verb == kv.VerbScan && quietSince(req) != 0 {
+		t.submitQuietScan(req, done)
+		return nil
 	} else if resp == nil {
 		r, e := t.peekFor(req)
 		if e != nil {
-			if t.readDormant(e, req, done) {
+			if !t.isReadOften(e, req) && t.readDormant(e, req, done) {
 				return nil
 			}
 			r, resp = t.loadForRequest(e)

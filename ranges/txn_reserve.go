@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
@@ -29,21 +30,24 @@ const (
 )
 
 type reservation struct {
-	r       *Replica
-	req     *kv.Request
-	done    func(*kv.Response) // nil once answered
-	holds   []latch.Hold
-	waits   int           // holds not yet granted
-	since   time.Duration // when the last hold was granted
-	arrived time.Duration // when the request arrived
-	rest    []byte        // the range's end key, if the request extends beyond it
+	r          *Replica
+	req        *kv.Request
+	done       func(*kv.Response) // nil once answered
+	holds      []latch.Hold
+	pauses     []latch.Pause // in place of holds, for a reader's hold; see txn_hold.go
+	age        hlc.Timestamp // the clock when the request arrived
+	generation uint64        // of the range, at that time
+	waits      int           // holds not yet granted
+	since      time.Duration // when the last hold was granted
+	arrived    time.Duration // when the request arrived
+	rest       []byte        // the range's end key, if the request extends beyond it
 }
 
 func checkReserve(t *Table, req *kv.Request) *kv.Response {
 	if req.Ticket == 0 {
 		return invalid("a reservation requires a ticket")
 	}
-	if len(req.Checks) > maxReservations {
+	if n := len(req.Checks); n > kv.MaxHoldChecks || n > maxReservations && !req.IsHold() {
 		return tooLarge("the reservation has too many keys and spans")
 	}
 	before := req.Key
@@ -88,6 +92,8 @@ func (v *reservation) answer(resp *kv.Response) {
 func (v *reservation) Run() {
 	r := v.r
 	s := r.state.Load()
+	v.arrived, v.age = r.table.cfg.Physical.Monotonic(), r.table.cfg.Clock.Peek()
+	v.generation = s.desc.GetGeneration()
 	switch {
 	case !s.leads():
 		v.answer(r.notLeader(false))
@@ -98,11 +104,12 @@ func (v *reservation) Run() {
 	case v.req.Flags&kv.FlagDone != 0:
 		r.txns.releaseTicket(v.req.Ticket, &r.latches)
 		v.answer(&kv.Response{})
+	case v.req.IsHold():
+		v.hold(s)
 	case r.txns.rejoin(v):
-	case v.brief() && r.table.cfg.Physical.Monotonic() < r.txns.briefAfter:
+	case v.brief() && v.arrived < r.txns.briefAfter:
 		v.answer(briefRefused())
 	default:
-		v.arrived = r.table.cfg.Physical.Monotonic()
 		if v.makeHolds(s.desc); len(v.holds) == 0 { // all its keys are in later ranges
 			v.answer(v.granted())
 			return
@@ -125,7 +132,8 @@ func (v *reservation) Run() {
 // response to v. Clients retry after a long wait, and a duplicate would block the queue twice.
 func (t *txns) rejoin(v *reservation) bool {
 	for _, old := range t.reserved {
-		if old.req.Ticket != v.req.Ticket || !bytes.Equal(old.req.Key, v.req.Key) || old.ended() {
+		if old.req.Ticket != v.req.Ticket || !bytes.Equal(old.req.Key, v.req.Key) ||
+			old.req.IsHold() || old.ended() {
 			continue
 		}
 		old.answer(overloaded()) // the client has given up on the earlier request
@@ -141,8 +149,8 @@ func (v *reservation) granted() *kv.Response {
 	return &kv.Response{More: v.rest != nil, ResumeKey: v.rest}
 }
 
-// makeHolds creates one hold for each key and span in this range.
-func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
+// eachCheck visits the keys and spans in this range, and sets rest.
+func (v *reservation) eachCheck(d *metapb.RangeDescriptor, visit func(i int, c kv.Check)) {
 	list := v.req.Checks
 	if len(list) == 0 {
 		list = []kv.Check{{Key: v.req.Key}}
@@ -155,6 +163,13 @@ func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
 		if bytes.Compare(c.End, d.GetEnd()) > 0 {
 			c.End, v.rest = d.GetEnd(), d.GetEnd()
 		}
+		visit(i, c)
+	}
+}
+
+// makeHolds creates one hold for each key and span in this range.
+func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
+	v.eachCheck(d, func(i int, c kv.Check) {
 		h := latch.Hold{Exclusive: true, Ticket: v.req.Ticket, Reserves: true}
 		switch {
 		case i < len(v.req.Value) && v.req.Value[i] == kv.ReserveShared:
@@ -166,7 +181,7 @@ func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
 			h.Exclusive = i >= len(v.req.Value) || v.req.Value[i] != kv.ReserveBlind
 		}
 		v.holds = append(v.holds, h)
-	}
+	})
 	v.waits = len(v.holds)
 }
 
@@ -176,6 +191,10 @@ func (v *reservation) Granted() {
 		return
 	}
 	v.since = v.r.table.cfg.Physical.Monotonic()
+	if v.req.IsHold() {
+		v.grantHold()
+		return
+	}
 	v.answer(v.granted())
 }
 
@@ -189,12 +208,20 @@ func (v *reservation) release(l *latch.Latches) {
 	for i := range v.holds {
 		l.Release(&v.holds[i])
 	}
+	for i := range v.pauses {
+		l.EndPause(&v.pauses[i])
+	}
 }
 
 // ended reports whether all holds have been released.
 func (v *reservation) ended() bool {
 	for i := range v.holds {
 		if !v.holds[i].Released() {
+			return false
+		}
+	}
+	for i := range v.pauses {
+		if !v.pauses[i].Released() {
 			return false
 		}
 	}
@@ -299,14 +326,19 @@ func (v *reservation) cancelBrief() {
 	v.answer(briefRefused())
 }
 
+func (r *Replica) briefTimeout() time.Duration {
+	return briefTimeout + briefTrips*r.table.cfg.RoundTrip()
+}
+
 // expireBrief ends the brief reservations that have timed out.
 func (r *Replica) expireBrief(now time.Duration) {
-	timeout := briefTimeout + briefTrips*r.table.cfg.RoundTrip()
+	timeout := r.briefTimeout()
 	for _, v := range r.txns.reserved {
 		if !v.brief() || v.ended() || now-v.arrived <= timeout {
 			continue
 		}
-		if v.since != 0 {
+		// After a split, the release may have gone to the other half.
+		if v.since != 0 && v.generation == r.descriptor().GetGeneration() {
 			r.txns.briefAfter = now + briefCooldown
 		}
 		v.cancelBrief()

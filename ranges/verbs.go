@@ -39,7 +39,7 @@ func newVerbs() []verb {
 	}
 	verbs[kv.VerbReadTimestamp] = verb{check: checkKey, submit: (*Replica).submitRead}
 	verbs[kv.VerbNodeTimestamp] = verb{check: checkSpan, onNode: (*Table).submitNodeTimestamp}
-	verbs[kv.VerbNodeRead] = verb{check: checkKey, onNode: (*Table).submitNodeRead}
+	verbs[kv.VerbNodeRead] = verb{check: checkNodeRead, onNode: (*Table).submitNodeRead}
 	verbs[kv.VerbCollectClocks] = verb{check: checkNothing, onNode: (*Table).submitCollectClocks}
 	verbs[kv.VerbPut] = verb{
 		check: checkPut, submit: (*Replica).submitPut, frees: never,

@@ -90,6 +90,9 @@ func (d *deleteRange) refuse() *kv.Response {
 // Granted reads the page, now that no write can be in flight in the span. It first clips the span,
 // in case a split was applied while it waited.
 func (d *deleteRange) Granted() {
+	if d.awaitsHolds() {
+		return
+	}
 	r := d.r
 	s := r.state.Load()
 	resp := d.refuse()

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"errors"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -24,6 +25,7 @@ type pendingWrite struct {
 
 	queue  *admissionQueue // the admission queue that it is charged to, or nil
 	weight int
+	paused time.Duration // when it first met a hold; see txn_hold.go
 
 	announced []*stripe  // see read_cache.go
 	oneStripe [1]*stripe // backing array for announced
@@ -84,6 +86,7 @@ func (w *pendingWrite) announce(key []byte) {
 		w.announced = w.oneStripe[:0]
 		w.r.inFlight.writes.Add(1)
 	}
+	w.r.disturbHolds(key)
 	s := w.r.table.stripes.of(rowcache.Hash(w.r.id, key))
 	s.word.Add(1)
 	w.announced = append(w.announced, s)
@@ -100,15 +103,23 @@ func (w *pendingWrite) retract() {
 	if len(w.announced) == 0 {
 		return
 	}
+	m := &w.r.inFlight
+	if w.hold.Owner == nil {
+		m.finished.raise(w.r.table.cfg.Clock.Peek())
+	} else {
+		now := w.r.table.afterAllStamps()
+		for _, s := range w.announced {
+			s.unlocked.raise(now)
+		}
+		m.finished.raise(now)
+		m.unlocked.Store(uint64(now))
+		m.locks.Add(-int32(len(w.announced)))
+	}
 	for _, s := range w.announced {
 		s.word.Add(stripeEnd)
 	}
-	if w.hold.Owner != nil {
-		w.r.inFlight.unlocked.Store(uint64(w.r.table.cfg.Clock.Peek()))
-		w.r.inFlight.locks.Add(-int32(len(w.announced)))
-	}
 	w.announced = nil
-	w.r.inFlight.writes.Add(-1)
+	m.writes.Add(-1)
 }
 
 // releaseQuota returns the write's admission quota. Queued writes continue at the next advance,

@@ -16,6 +16,10 @@ package kv
 // request's whole span, which must lie in one range.
 const FlagCheckPage = FlagDone
 
+// FlagIgnoreExpiry makes keys quiet even if a value has expired since the stamp. No hold can stop
+// that, so a client sets it once held rounds keep failing.
+const FlagIgnoreExpiry = FlagCommit
+
 // Limits of Request.Checks.
 const (
 	MaxNodeReadChecks = 1024

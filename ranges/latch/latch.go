@@ -35,6 +35,7 @@ import (
 // at or below its timestamp. A write that has not been evaluated yet will get a higher timestamp.
 type Latches struct {
 	writes, reads index
+	pauses        index  // see Pause
 	arrivals      uint64 // holds entered so far
 	runnable      []Waiter
 	resuming      bool
@@ -109,16 +110,20 @@ type Hold struct {
 	CrossRange bool
 	// Background marks work that can be retried later; see AbortBackground.
 	Background bool
-	noTimeout  bool    // its wait blocks only a key that is blocked anyway; see Narrow
-	behind     []*Hold // reservations that the request uses
-	users      int     // for a reservation, the unfinished requests that use it
-	contended  bool    // a request was refused because of this hold
-	urgent     bool    // acquired with Lock, so its transaction may have locks elsewhere
-	arrival    uint64  // its position among the range's holds
-	queued     bool    // entered by Acquire, so it has overtaken no other hold
-	waiters    []*wait
-	done       bool
-	inline     [1]*Hold // avoids an allocation for a key with no other hold
+	// Age orders a write that has met a pause, and a pause.
+	Age       hlc.Timestamp
+	pause     *Pause  // set if the hold belongs to one
+	passed    bool    // see Pass
+	noTimeout bool    // its wait blocks only a key that is blocked anyway; see Narrow
+	behind    []*Hold // reservations that the request uses
+	users     int     // for a reservation, the unfinished requests that use it
+	contended bool    // a request was refused because of this hold
+	urgent    bool    // acquired with Lock, so its transaction may have locks elsewhere
+	arrival   uint64  // its position among the range's holds
+	queued    bool    // entered by Acquire, so it has overtaken no other hold
+	waiters   []*wait
+	done      bool
+	inline    [1]*Hold // avoids an allocation for a key with no other hold
 }
 
 // Excludes reports whether the hold has a key in exclusive mode.
@@ -457,6 +462,11 @@ func (l *Latches) Release(h *Hold) {
 		}
 	}
 	h.behind = nil
+	if p := h.pause; p != nil && p.End == "" {
+		l.pauses.removeKey(p.Start, h)
+	} else if p != nil {
+		l.pauses.removeSpans(h)
+	}
 	readSpans := false
 	h.each(func(s Span, read bool) {
 		switch {
@@ -505,7 +515,7 @@ func (l *Latches) Resuming() bool { return l.resuming }
 
 // Reset drops every hold because leadership is lost, and aborts all waiting requests.
 func (l *Latches) Reset() {
-	dropped := l.reads.all(l.writes.all(nil))
+	dropped := l.pauses.all(l.reads.all(l.writes.all(nil)))
 	waiting := l.runnable
 	*l = Latches{resuming: l.resuming, arrivals: l.arrivals}
 	for _, h := range dropped {
@@ -533,5 +543,8 @@ func (l *Latches) Idle() bool { return l.Free() && len(l.runnable) == 0 }
 func (l *Latches) Shrink() {
 	if l.Idle() {
 		l.writes, l.reads = index{}, index{}
+	}
+	if !l.Paused() {
+		l.pauses = index{}
 	}
 }

@@ -121,6 +121,12 @@ func noteKeys(rec *activity.Recorder, r *kv.Request, now time.Duration) {
 		if key, ok := userKey(r.Key); ok {
 			rec.Sample("", key, r.Verb != kv.VerbGet && r.Verb != kv.VerbScan, weight)
 		}
+	case kv.VerbNodeRead:
+		for i := 0; i < len(r.Checks) && r.Flags&kv.FlagKeysOnly == 0; i++ {
+			if key, ok := userKey(r.Checks[i].Key); ok && len(r.Checks[i].End) == 0 {
+				rec.Access("", key, false)
+			}
+		}
 	case kv.VerbAtomic, kv.VerbLock, kv.VerbCommit:
 		for i := range r.Ops {
 			if key, ok := userKey(r.Ops[i].Key); ok {

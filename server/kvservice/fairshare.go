@@ -108,7 +108,7 @@ func (c *stream) limitPages(calls []ranges.Call) {
 func (p *pending) chargeShare(bytes int) {
 	c, r := p.stream, p.request
 	cost := fairshare.Cost(bytes, len(r.Ops)+len(r.Checks)+p.trace.TakeVisitedKeys())
-	if cost == 0 {
+	if cost += requestsIn(r) - 1; cost == 0 {
 		return
 	}
 	t := c.backlog.client

@@ -24,7 +24,8 @@ const (
 func (c *stream) run(batch []ranges.Call) {
 	c.limitPages(batch)
 	other := func(call ranges.Call) bool {
-		return call.Request.Verb != kv.VerbGet && call.Request.Verb != kv.VerbPut
+		v := call.Request.Verb
+		return v != kv.VerbGet && v != kv.VerbPut && v != kv.VerbNodeRead
 	}
 	switch {
 	case len(batch) == 0 || c.k.cfg.Offload == nil || slices.ContainsFunc(batch, other):

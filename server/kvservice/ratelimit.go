@@ -47,10 +47,23 @@ func (c *stream) refuseRate(req *kv.Request, now time.Time) *kv.Response {
 	if c.k.port.Rate == 0 || c.node || req.Urgent() {
 		return nil
 	}
-	if _, ok := c.k.port.Reserve(c.charged, now, 1, 0); ok {
+	if _, ok := c.k.port.Reserve(c.charged, now, requestsIn(req), 0); ok {
 		return nil
 	}
 	return c.k.rateRefusal
+}
+
+// requestsIn returns how many requests a request counts as: one, or one for each get in it.
+func requestsIn(req *kv.Request) int {
+	gets := 0
+	if req.Verb == kv.VerbNodeRead && req.Flags&kv.FlagKeysOnly == 0 {
+		for i := range req.Checks {
+			if len(req.Checks[i].End) == 0 {
+				gets++
+			}
+		}
+	}
+	return max(gets, 1)
 }
 
 // Port returns the limits that the public API shares with the native protocol.

@@ -1,0 +1,193 @@
+package ranges
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/canary"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/ranges/latch"
+)
+
+// A hold pauses the writers of a reader's keys for one round trip, so that its next round is quiet
+// (read_quiet.go). It is a brief reservation, with the same timeout and cooldown, that is sent to
+// all ranges at once. In arrival order two readers and two puts would then deadlock, so holds are
+// ordered by age, a timestamp that survives the reader's retries:
+//
+//   - A write waits for older holds. Its age is the time at which it first has its latches, so
+//     that no hold waits for a reservation, or for a queue of writes.
+//   - A hold waits for older writes, for writes in flight and for locks.
+//   - A request that others may wait for (write.latchOrRefuse) never waits for a hold. An older
+//     hold refuses it, and it ends a younger one.
+//
+// Every wait therefore leads to an older operation, or to one that waits for no hold.
+//
+// A reader may lie about its age, so the node limits the damage. A write passes all holds once it
+// has waited for the timeout of one, and no hold counts as older than maxHoldAge.
+//
+// Safety does not depend on a hold stopping anything. Every write and lock is announced, and an
+// announcement clears latch.Pause.Stable.
+
+const (
+	// maxHoldAge is the age from which a transaction wins against every new hold.
+	maxHoldAge = time.Second
+	// maxPauses limits the keys and spans that readers hold in one range.
+	maxPauses = 16 * kv.MaxHoldChecks
+)
+
+// hold enters a hold in place of any earlier attempt.
+func (v *reservation) hold(s *state) {
+	r, held := v.r, len(v.req.Checks)
+	r.txns.reserved = slices.DeleteFunc(r.txns.reserved, func(old *reservation) bool {
+		if !old.req.IsHold() {
+			return false
+		}
+		if old.ended() || old.req.Ticket == v.req.Ticket && bytes.Equal(old.req.Key, v.req.Key) {
+			old.cancelBrief()
+			return true
+		}
+		held += len(old.pauses)
+		return false
+	})
+	if wait := r.txns.briefAfter - v.arrived; wait > 0 || held > maxPauses {
+		resp := briefRefused()
+		resp.RetryAfterMillis = uint32(max(wait.Milliseconds(), retrySoonMillis))
+		v.answer(resp)
+		return
+	}
+	v.pauses = make([]latch.Pause, 0, max(len(v.req.Checks), 1))
+	v.eachCheck(s.desc, func(_ int, c kv.Check) {
+		v.pauses = append(v.pauses, latch.Pause{Span: spanOf(c), Ticket: v.req.Ticket})
+	})
+	age := max(v.req.Age, hlc.New(max(v.age.Wall()-maxHoldAge.Milliseconds(), 0), 0))
+	if canary.On(canary.HoldIgnoresAge) {
+		age = v.age
+	}
+	r.txns.reserved = append(r.txns.reserved, v)
+	r.scheduleTxnCheck()
+	v.waits = len(v.pauses) + 1
+	for i := range v.pauses {
+		r.latches.EnterPause(&v.pauses[i], age, v)
+	}
+	v.Granted()
+}
+
+func spanOf(c kv.Check) latch.Span { return latch.Span{Start: string(c.Key), End: string(c.End)} }
+
+// grantHold responds to a hold that has finished waiting. The response's stamp is at or above the
+// timestamps of the writes that it has waited for.
+func (v *reservation) grantHold() {
+	resp := v.granted()
+	resp.Timestamp = v.r.table.afterAllStamps()
+	for i := range v.pauses {
+		p := &v.pauses[i]
+		if write, lock := v.r.latches.InFlight(p.Span); !write && !lock {
+			p.Stable = resp.Timestamp
+		}
+	}
+	v.answer(resp)
+}
+
+// holdDormant answers a hold, or a release, without waking the range. A dormant range has no
+// writers to pause. If one wakes it, the next round is not quiet, and the leader gets the hold.
+func (t *Table) holdDormant(end []byte, req *kv.Request, done func(*kv.Response)) {
+	resp := &kv.Response{ID: req.ID, Timestamp: t.afterAllStamps()}
+	if n := len(req.Checks); n > 0 && bytes.Compare(endOf(&req.Checks[n-1]), end) > 0 {
+		resp.More, resp.ResumeKey = true, end
+	}
+	done(resp)
+}
+
+// isHeld reports whether a ticket's holds show that all of c has been stable since a stamp.
+func (r *Replica) isHeld(ticket uint64, c kv.Check, since hlc.Timestamp) bool {
+	own := slices.DeleteFunc(r.latches.PausesOver(spanOf(c)), func(p *latch.Pause) bool {
+		return p.Ticket != ticket || p.Stable == 0 || p.Stable > since
+	})
+	slices.SortFunc(own, func(a, b *latch.Pause) int { return strings.Compare(a.Start, b.Start) })
+	covered := string(c.Key)
+	for _, p := range own {
+		if p.Start > covered {
+			break
+		}
+		covered = max(covered, p.End, p.Start+"\x00")
+	}
+	return covered >= string(endOf(&c))
+}
+
+// releaseHolds releases a ticket's held keys and spans that overlap a list.
+func (r *Replica) releaseHolds(ticket uint64, list ...kv.Check) {
+	for _, c := range list {
+		for _, p := range r.latches.PausesOver(spanOf(c)) {
+			if p.Ticket == ticket {
+				r.latches.EndPause(p)
+			}
+		}
+	}
+}
+
+// disturbHolds notes that a key is about to be written or locked.
+func (r *Replica) disturbHolds(key []byte) {
+	if r.latches.Paused() {
+		for _, p := range r.latches.PausesOver(latch.Span{Start: string(key)}) {
+			p.Stable = 0
+		}
+	}
+}
+
+// awaitsHolds reports whether a write that has its latches must wait for older holds. It is then
+// granted again.
+func (w *pendingWrite) awaitsHolds() bool {
+	if r := w.r; r.latches.Paused() && !canary.On(canary.HoldBlocksNothing) {
+		now := r.table.cfg.Physical.Monotonic()
+		if w.hold.Age == 0 {
+			w.hold.Age, w.paused = r.table.afterAllStamps(), now
+		}
+		if now-w.paused <= r.briefTimeout() && r.latches.AwaitPauses(&w.hold) {
+			return true
+		}
+	}
+	w.hold.Pass()
+	return false
+}
+
+// outranksHolds reports whether no older hold refuses a request that must not wait. If so, it ends
+// the younger ones.
+func (w *write) outranksHolds() bool {
+	r := w.r
+	if !r.latches.Paused() || canary.On(canary.LockWaitsForHold) {
+		return true
+	}
+	pauses, age := r.latches.PausesOf(&w.hold), w.age()
+	if slices.ContainsFunc(pauses, func(p *latch.Pause) bool {
+		return p.Age() < age && p.Ticket != w.req.Ticket
+	}) {
+		return false
+	}
+	tickets := make(map[uint64]bool, len(pauses))
+	for _, p := range pauses {
+		tickets[p.Ticket] = true
+	}
+	for _, v := range r.txns.reserved {
+		if v.req.IsHold() && tickets[v.req.Ticket] {
+			v.cancelBrief()
+		}
+	}
+	return true
+}
+
+// age returns the age of the request's transaction. If the client has sent none, that of its
+// reservation serves.
+func (w *write) age() hlc.Timestamp {
+	if w.req.Age != 0 {
+		return w.req.Age
+	}
+	for _, v := range w.r.txns.reserved {
+		if v.req.Ticket == w.req.Ticket && !v.ended() {
+			return v.age
+		}
+	}
+	return hlc.MaxTimestamp
+}
