@@ -25,7 +25,7 @@ func TestImportSurvivesAKillAndExportsTheSameBytes(t *testing.T) {
 			i, i, i*2654435761)
 	}
 	cmd := exec.Command(testcluster.Binary(t, "flotilla"), "--endpoints", strings.Join(c.Endpoints(), ","),
-		"kv", "import")
+		"kv", "import", "--format", "tsv")
 	var talk strings.Builder
 	cmd.Stderr, cmd.Stdout = &talk, &talk
 	pipe, err := cmd.StdinPipe()

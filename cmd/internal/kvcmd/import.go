@@ -77,9 +77,9 @@ An export names its own format, and must match its checksum, even if it was save
 or a byte-order mark. It is verified before the first write; a long pipe is copied to $TMPDIR for
 that. An empty input is refused like a truncated export.
 
-Other tsv files with sorted keys are read byte for byte. If such a file also looks like spreadsheet
-output or like text that is not UTF-8, nothing is written until you choose with a flag. Scripts
-should specify the format: --format tsv keeps every byte, including a trailing carriage return.
+Other tsv files with sorted keys may be exports without a header. They must end with a newline, and
+need a flag if they have backslashes, quotes or other bytes that ordinary text uses differently.
+Scripts should specify the format: --format tsv keeps every byte, including a carriage return.
 
 An import never creates, overwrites or frees a lock. It skips the keys of a lock's holders and
 waiters, and fails at any other key that a lock owns.
@@ -357,9 +357,6 @@ func (im *importer) open(ctx context.Context, in io.Reader) error {
 
 // printNotes prints the warnings about an input that has been read completely.
 func (im *importer) printNotes() {
-	if text := im.rows.TruncationWarning(); text != "" {
-		im.app.Logf("warning  %s", text)
-	}
 	if text := im.rows.PossibleHeader(); text != "" && !im.app.IsJSON() {
 		im.app.Logf("note   the first record is %s; if it is a header, add --header", text)
 	}

@@ -204,15 +204,6 @@ func isLiteral(cell []byte) bool {
 	return err != nil || !json.Valid(text)
 }
 
-// hasLiteralBackslashes reports whether the key or the value of a tsv line has literal backslashes.
-func hasLiteralBackslashes(line []byte) bool {
-	if bytes.IndexByte(line, '\\') < 0 {
-		return false
-	}
-	key, value, _ := bytes.Cut(line, []byte{'\t'})
-	return isLiteral(key) || isLiteral(value)
-}
-
 func (x *trial) cell(line int64, cell []byte, quoted bool) {
 	slash := bytes.IndexByte(cell, '\\') >= 0
 	if x.firstSpecial == 0 && (quoted || slash) {

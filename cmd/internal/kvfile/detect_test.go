@@ -104,6 +104,9 @@ func TestExportIsReadByteForByte(t *testing.T) {
 					slices.Contains(f.notes, noteMark)) {
 					continue // the file is read as ordinary text, and a note mentions the removed bytes
 				}
+				if errors.Is(err, errTwoReadings) && r.Format == "" && r.Exact == nil {
+					continue // after the head
+				}
 				ask, refused := errors.AsType[*ambiguousError](err)
 				if refused && r.Format == "" && r.Exact == nil {
 					if !strings.Contains(ask.text, "--exact ") && !strings.Contains(ask.text, "--header=false") {

@@ -11,6 +11,7 @@
 //   - A file is treated as kv export output if it parses as such and either has ascending keys or
 //     contains binary data. CRLF on every line, a leading byte-order mark, or backslashes that can
 //     only be literal indicate ordinary text instead.
+//   - A line of such a file is rejected if ordinary text would give other data.
 //   - In ordinary text, line endings and byte-order marks are not data. The separator is the
 //     character that occurs in every row, not counting decimal commas.
 //   - A row with more fields than expected is rejected, never truncated.

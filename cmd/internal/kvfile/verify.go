@@ -19,12 +19,8 @@ import (
 //     with a newline. If such a file ends mid-line, it was probably truncated. Truncation between
 //     two lines leaves a valid, shorter file and cannot be detected.
 //
-// Users and scripts also write sorted files without a final newline, so such a file is accepted
-// with a warning unless it ends exactly at a block boundary.
-
-// blockBytes is the granularity at which a full disk or an interrupted copy truncates a file. The
-// size of a complete file is rarely a multiple of it.
-const blockBytes = 4096
+// Users and scripts also write sorted files without a final newline. Only a JSON record shows that
+// it is whole, so any other such file needs --no-verify.
 
 // VerifyError reports a truncated or corrupt export.
 type VerifyError struct{ text string }
@@ -186,11 +182,7 @@ func truncatedAt(lines int64) error {
 
 // newlineChecker checks that an input that looks like an export ends with a newline.
 type newlineChecker struct {
-	strict  bool // --exact
-	warning string
-
 	json    bool
-	size    int64
 	lastKey []byte
 	plain   bool // at least one line does not end with a carriage return
 }
@@ -210,7 +202,6 @@ func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
 	case frame.isTrailer(text):
 		return nil, verifyErrorf("line %d is the checksum of an export whose beginning is missing: copy or export it again, or remove that line to import the rest", number)
 	}
-	c.size += int64(len(line))
 	c.plain = c.plain || !bytes.HasSuffix(text, []byte{'\r'})
 	key, _, err := parse(text)
 	switch {
@@ -223,10 +214,8 @@ func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
 		c.lastKey = append(c.lastKey[:0], key...)
 	case !c.plain:
 		// every line ends with CR, so the export omitted the final newline to differ from CRLF
-	case !c.json && (c.strict || number > 1 && c.size%blockBytes == 0):
+	case !c.json || err != nil:
 		return nil, verifyErrorf("line %d has no newline at its end, so the file seems to be a truncated export: copy or export it again; if it is complete, add the newline or use --no-verify", number)
-	default:
-		c.warning = fmt.Sprintf("line %d has no newline at its end: if the file was truncated, that line may be incomplete and later records are missing", number)
 	}
 	return line, nil
 }
