@@ -27,8 +27,9 @@ type loadNotes struct {
 func loadsOf(markers []record.Restore) (loads []format.Loading) {
 	for _, m := range markers {
 		if l, ok := m.PartialLoad(); ok {
-			loads = append(loads,
-				format.Loading{Prefix: l.Destination, Began: l.Began, Closed: m.Closed})
+			loads = append(loads, format.Loading{
+				Prefix: l.Destination, Began: l.Began, Closed: m.Closed, ClosedAt: l.ClosedAt,
+			})
 		}
 	}
 	return loads

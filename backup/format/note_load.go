@@ -40,6 +40,8 @@ type Loading struct {
 	Began hlc.Timestamp `json:"began"`
 	// Closed is set for a restore that kept clients away from the keys.
 	Closed bool `json:"closed,omitempty"`
+	// ClosedAt is the last moment at which a Closed load had not done so, or 0.
+	ClosedAt hlc.Timestamp `json:"closed_at,omitempty"`
 	// Ended is above all of its writes, perhaps by far. In a note, it is 0 for a load that goes on.
 	Ended hlc.Timestamp `json:"ended,omitempty"`
 }
@@ -147,6 +149,9 @@ func (b *Backup) UnfinishedLoads(
 			}
 		}
 		end = min(end, list.Seen)
+	}
+	for i := range loads {
+		loads[i].Closed = loads[i].Closed && loads[i].ClosedAt < at
 	}
 	slices.SortStableFunc(loads, func(a, b Loading) int { return cmp.Compare(a.Began, b.Began) })
 	return loads, nil

@@ -185,7 +185,9 @@ func (r *run) findEarlier(ctx context.Context) error {
 			return ops.Errorf(client.ErrConflict, "%s was interrupted, and overlaps this one: run its command again to finish it, or with --abandon to keep the data as it is", other.Subject())
 		}
 		m.state.Began = min(m.state.Began, other.state.Began)
-		m.Closed = m.Closed || other.Closed
+		if other.Closed && (!m.Closed || other.state.ClosedAt < m.state.ClosedAt) {
+			m.Closed, m.state.ClosedAt = true, other.state.ClosedAt
+		}
 		r.inherited = r.inherited || other.state.Began != record.NotLoading || r.result.Resumed
 		if other.Name == m.Name {
 			m.Revision = other.Revision

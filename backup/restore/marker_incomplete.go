@@ -3,7 +3,9 @@ package restore
 import (
 	"context"
 	"errors"
+	"fmt"
 	"regexp"
+	"strings"
 )
 
 // ErrIncomplete means that a restore has run to its end, but the backup lacked some of the data.
@@ -11,6 +13,20 @@ var ErrIncomplete = errors.New("the restored data is incomplete")
 
 // Complete reports whether the backup had all the requested data.
 func (r *Result) Complete() bool { return len(r.Missing) == 0 && !r.Incomplete }
+
+// checkComplete refuses data that is known to be incomplete, unless the administrator has asked for
+// a salvage: a restore that has ended admits the clients. A standby admits none.
+func (r *run) checkComplete() error {
+	if !r.result.Incomplete || r.o.Salvage || r.standby != nil {
+		return nil
+	}
+	remedy := "add --salvage to restore it as it is"
+	if r.o.Undelete {
+		remedy = "write the keys to a file with --out"
+	}
+	return fmt.Errorf("that moment's data is incomplete (%s): choose another with --at, or %s",
+		strings.Join(r.result.Warnings, "; "), remedy)
+}
 
 // finish removes the marker of a restore that has written everything it could. If the data is
 // incomplete, the marker stays without an owner (meta.EndedIncomplete), and fails the health check

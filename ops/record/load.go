@@ -15,6 +15,9 @@ type Load struct {
 	// Began is below all writes to them. It is 0 if it is unknown, and NotLoading before the first
 	// write and after the last.
 	Began hlc.Timestamp `json:"began,omitempty"`
+	// ClosedAt is below the moment at which a restore closed the keys. It is above Began if that
+	// restore has taken over from a load that left them open.
+	ClosedAt hlc.Timestamp `json:"closed_at,omitempty"`
 }
 
 // NotLoading is the Load.Began of a marker whose keys are whole.

@@ -86,7 +86,7 @@ func TestAnInterruptedBulkImportShowsInHealthAndInRestores(t *testing.T) {
 	next := startRestoreRig(t, r.dir)
 	next.expect(1, "restore --out "+os.DevNull, "INCOMPLETE")
 	next.expect(1, "restore --dry-run", "incomplete")
-	next.expect(1, "restore", "INCOMPLETE", "bulk import was unfinished", "flotilla restore --abandon")
+	next.expect(1, "restore --salvage", "INCOMPLETE", "bulk import was unfinished", "flotilla restore --abandon")
 	next.expect(4, "restore", "not empty")
 	// It blocks neither other restores nor backups, and they do not hide it.
 	next.ok("restore --prefix b/ --as c/")

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/flotilla-kv/flotilla/backup/restore"
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -120,8 +121,9 @@ type rangeRecovery struct {
 	warning         sync.Mutex   // held by warnf
 }
 
-// restoreMode gives the recovered ranges the cluster's mode, if it has one. That fails while other
-// ranges are unavailable, and the recovery of the last one then does it.
+// restoreMode gives the recovered ranges the cluster's mode, if it has one, and its closed
+// prefixes. That fails while other ranges are unavailable, and the recovery of the last one then
+// does it.
 func (s *rangeRecovery) restoreMode(ctx context.Context) {
 	if len(s.done) == 0 {
 		return
@@ -130,10 +132,17 @@ func (s *rangeRecovery) restoreMode(ctx context.Context) {
 	c := ops.Conn{Client: s.conn.Client, Timeout: s.app.Timeout / 2}
 	current := mode.New(c)
 	defer current.Drop() // a shell keeps the client
-	if status, _ := current.Read(ctx); status == nil {
+	status, err := current.Read(ctx)
+	if err != nil {
 		return
 	}
-	err := recoverMode(s.app, c, func(m *mode.Switch) error { return m.Recover(ctx) })
+	if err := restore.CloseUnfinished(ctx, c); err != nil {
+		s.app.Logf("warning: cannot close the prefixes of unfinished restores: %v; once all ranges are available, run the restores that flotilla health lists", err)
+	}
+	if s.keepAlive(); status == nil {
+		return
+	}
+	err = recoverMode(s.app, c, func(m *mode.Switch) error { return m.Recover(ctx) })
 	if err != nil {
 		s.app.Logf("warning: %v; once all ranges are available, set it again with flotilla mode, or restart a standby with --replace", err)
 	}
