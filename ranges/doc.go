@@ -12,6 +12,9 @@
 //	write_admission.go       admission control and backpressure, full disks
 //	proposal.go, apply.go    proposing and applying log entries
 //	read*                    lease reads, ReadIndex reads, the row cache
+//	read_quiet.go            the check that makes a read of many ranges strictly serializable
+//	read_many.go             one request for many keys and spans of the node
+//	txn_hold.go              holds, with which such a read pauses its writers once
 //	read_follower.go         follower reads, based on closed_timestamp.go
 //	read_view.go             the iterators of a batch of reads; gets that skip the memtables
 //	gaps.go                  scans that seek past runs of deleted keys
@@ -85,6 +88,8 @@
 //     and then rechecks the bounds, the GC threshold and that the replica exists. Its linearization
 //     point is when the timestamp is fixed. Only a keyspace query skips the wait: it is ordered
 //     before the writes in flight, unless one may be committed (read.readBelowWrites).
+//   - Keys are reported as quiet since a stamp only if this node has served them since then, and no
+//     write, lock or expiry has touched them (read_quiet.go).
 //   - Apply depends only on the entry and the applied state, so every replica accepts and rejects
 //     the same entries.
 //
@@ -207,6 +212,7 @@
 //   - Marking blind puts in the log or in their versions would need a new format, and so prevent
 //     rolling a node back to the previous release.
 //   - A mutex or a copy of the latches for lease reads is unnecessary, since counters suffice.
+//   - Latches for readers' holds would order them by arrival, in which they deadlock across ranges.
 //   - Timing every request costs a system call, and computing every range's load makes idle ranges
 //     expensive (load.go).
 //   - Caching a lease's expiry: see package multiraft.

@@ -454,7 +454,8 @@ func (rd *read) get(it *mvcc.Iterator) *kv.Response {
 	}
 	return &kv.Response{
 		Found: true, Timestamp: v.Timestamp, Value: bytes.Clone(v.Value), Expiry: v.Expiry,
-		Instant: rd.snapshotTimestamp(), Count: rd.exact(), Quiet: rd.isQuiet(v.Timestamp, v.Expiry),
+		Instant: rd.snapshotTimestamp(), Count: rd.exact(),
+		Quiet: rd.isQuiet(v.Timestamp, v.Expiry),
 	}
 }
 

@@ -224,8 +224,8 @@ func (t *Table) submitQuietScan(req *kv.Request, done func(*kv.Response)) {
 // checkOf returns the refresh that checks keys for a request with a stamp.
 func checkOf(req *kv.Request, first kv.Check) *kv.Request {
 	return &kv.Request{
-		Verb: kv.VerbRefresh, Key: first.Key, End: first.End, Flags: req.Flags & kv.FlagIgnoreExpiry,
+		Verb: kv.VerbRefresh, Key: first.Key, End: first.End, Ticket: req.Ticket,
 		Timestamp: req.Timestamp, ExpectedVersion: req.Timestamp, Since: req.Since,
-		Ticket: req.Ticket,
+		Flags: req.Flags & kv.FlagIgnoreExpiry,
 	}
 }

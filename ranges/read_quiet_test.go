@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -283,6 +284,31 @@ func TestANodeReadLeavesOutWhatItCannotServe(t *testing.T) {
 		if served != (i < 3) || one.Quiet != served || one.Found != (i == 0) ||
 			i == 0 && (string(one.Value) != "new" || one.Timestamp != version) {
 			t.Errorf("check %d: served %v, %+v", i, served, one)
+		}
+	}
+}
+
+// budget is a kv.Reserver with so many bytes.
+type budget int
+
+func (b budget) Reserve(n int) *kv.Response {
+	if n > int(b) {
+		return overloaded()
+	}
+	return nil
+}
+
+func TestANodeReadStaysWithinItsMemory(t *testing.T) {
+	t.Parallel()
+	n := oneNode(t, nil).nodes[1]
+	n.put("k", strings.Repeat("v", 100<<10))
+	for memory, want := range map[budget]int{1 << 30: 10, 350 << 10: 3, 100: 0} {
+		resp := n.do(&kv.Request{
+			Verb: kv.VerbNodeRead, Key: key("k"), Timestamp: n.stamp(), Memory: memory,
+			Checks: slices.Repeat([]kv.Check{{Key: key("k")}}, 20),
+		})
+		if got := resp.DataBytes() / (100 << 10); got != want || (resp.Code == kv.CodeOK) != (want > 0) {
+			t.Errorf("with %d bytes: %v and %d values, want %d", memory, resp.Code, got, want)
 		}
 	}
 }

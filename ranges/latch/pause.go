@@ -11,7 +11,7 @@ import (
 type Pause struct {
 	Span
 	Ticket uint64
-	// Stable, if not 0, is a clock reading since which the keys have had no write or lock in flight.
+	// Stable, if not 0, is a clock reading since which no write or lock has been in flight.
 	Stable hlc.Timestamp
 
 	hold Hold

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -75,6 +76,8 @@ type testService struct {
 	conn  *grpc.ClientConn
 	s     grpc.ClientStream
 	heard chan hlc.Timestamp
+
+	version atomic.Uint64 // of the cluster
 }
 
 func openService(t testing.TB, hello *metapb.Hello) (*testService, error) {
@@ -86,6 +89,7 @@ func openService(t testing.TB, hello *metapb.Hello) (*testService, error) {
 	k := New(Config{
 		Submit: d.table.submitAll, Clock: d.clock, Self: 3, Cluster: 9,
 		OnRejectedStamp: func(ts hlc.Timestamp) { d.heard <- ts },
+		ClusterVersion:  func() version.Cluster { return version.Cluster(d.version.Load()) },
 		Hello:           func() *metapb.Hello { return &metapb.Hello{NodeId: 3, ClusterId: 9} },
 	})
 	d.k = k
