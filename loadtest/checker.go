@@ -29,33 +29,55 @@ type cell struct {
 	value int64
 }
 
+// ttlChange is the effect of a write on a key's expiry.
+type ttlChange uint8
+
+const (
+	clearsTTL ttlChange = iota // the value outlives the history
+	setsTTL                    // the value may expire at any time
+	keepsTTL
+)
+
 // operation holds the reads and writes of one atomic operation or transaction.
 type operation struct {
 	name          string
 	reads, writes []cell
-	adds          bool // it increments the counter
-	unknown       bool // outcome unknown: it may take effect at any later time, or never
+	ttls          [historyKeys]ttlChange // what each write does to its key's expiry
+	adds          bool                   // it increments the counter
+	unknown       bool                   // outcome unknown: it may take effect at any later time, or never
 }
 
 // registers is the state of a history's keys.
-type registers [historyKeys + 1]int64
+type registers [historyKeys + 1]register
+
+type register struct {
+	value   int64
+	expires bool
+}
 
 // step is the state transition function of the porcupine model. It applies an operation if its
 // reads match the state. If they do not match and the operation's outcome is unknown, the operation
 // is treated as not applied. Such an operation has no return time, so it can be ordered after all
 // others.
+//
+// An expiry is a write without bounds in real time. It is ordered just before the first operation
+// that observes it, since an earlier place could only invalidate the history.
 func step(state, in, _ any) (bool, any) {
 	s, d := state.(registers), in.(operation)
 	for _, r := range d.reads {
-		if s[r.key] != r.value {
+		if r.value == 0 && s[r.key].expires {
+			s[r.key] = register{}
+		}
+		if s[r.key].value != r.value {
 			return d.unknown, state
 		}
 	}
 	for _, w := range d.writes {
-		s[w.key] = w.value
+		ttl := d.ttls[w.key]
+		s[w.key] = register{w.value, ttl == setsTTL || ttl == keepsTTL && s[w.key].expires}
 	}
 	if d.adds {
-		s[counterKey]++
+		s[counterKey].value++
 	}
 	return true, s
 }
@@ -108,7 +130,7 @@ func without(
 			cells = &d.writes
 		}
 		*cells = slices.DeleteFunc(slices.Clone(*cells), func(c cell) bool {
-			if writes && observed[c] {
+			if writes && (observed[c] || d.ttls[c.key] == setsTTL && observed[cell{c.key, 0}]) {
 				return false
 			}
 			n++
@@ -141,6 +163,8 @@ func describe(ops []porcupine.Operation, name func(key int) string) (lines []str
 				value := fmt.Sprint(c.value)
 				if c.value == 0 {
 					value = "nothing"
+				} else if part.verb == "wrote" && d.ttls[c.key] == setsTTL {
+					value += " with a TTL"
 				}
 				did = append(did, fmt.Sprintf("%s %s in %s", part.verb, value, name(c.key)))
 			}

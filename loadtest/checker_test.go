@@ -20,6 +20,12 @@ func lost(from int64, reads, writes []cell) porcupine.Operation {
 		Input: operation{name: "txn", reads: reads, writes: writes, unknown: true}}
 }
 
+// withTTL is a write of key 0.
+func withTTL(from, to, value int64, ttl ttlChange) porcupine.Operation {
+	return porcupine.Operation{Call: from, Return: to,
+		Input: operation{writes: []cell{{0, value}}, ttls: [historyKeys]ttlChange{ttl}}}
+}
+
 func TestCheckerDetectsAnomalies(t *testing.T) {
 	t.Parallel()
 	type cells = []cell
@@ -41,6 +47,15 @@ func TestCheckerDetectsAnomalies(t *testing.T) {
 		"two readers see two orders": {[]porcupine.Operation{did(0, 9, nil, cells{{0, 1}}),
 			did(0, 9, nil, cells{{1, 2}}), did(0, 9, cells{{0, 1}, {1, 0}}, nil),
 			did(0, 9, cells{{0, 0}, {1, 2}}, nil)}, porcupine.Illegal},
+		"an expiry": {[]porcupine.Operation{withTTL(0, 1, 1, setsTTL), withTTL(2, 3, 2, keepsTTL),
+			did(4, 5, cells{{0, 2}}, nil), did(6, 7, cells{{0, 0}}, nil)}, porcupine.Ok},
+		"an expiry without a TTL": {[]porcupine.Operation{withTTL(0, 1, 1, setsTTL),
+			withTTL(2, 3, 2, clearsTTL), did(6, 7, cells{{0, 0}}, nil)}, porcupine.Illegal},
+		"a value after its expiry": {[]porcupine.Operation{withTTL(0, 1, 1, setsTTL),
+			did(2, 3, cells{{0, 0}}, nil), did(4, 5, cells{{0, 1}}, nil)}, porcupine.Illegal},
+		"a get passes a write that precedes an expiry": {[]porcupine.Operation{withTTL(0, 1, 1, setsTTL),
+			did(2, 9, cells{{0, 1}}, cells{{1, 2}}), did(3, 4, cells{{0, 0}}, nil), did(5, 6, cells{{1, 0}}, nil),
+			did(10, 11, cells{{1, 2}}, nil)}, porcupine.Illegal},
 		"unknown outcome, never observed": {[]porcupine.Operation{lost(0, cells{{0, 0}}, cells{{0, 1}}),
 			did(2, 3, nil, cells{{0, 5}}), did(4, 5, cells{{0, 5}}, nil)}, porcupine.Ok},
 		"unknown outcome, observed late": {[]porcupine.Operation{lost(0, cells{{0, 0}}, cells{{0, 1}}),
@@ -59,7 +74,7 @@ func TestShrinkFindsAMinimalCounterexample(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(20) {
 		random := rand.New(rand.NewPCG(seed, 1))
-		var state registers
+		var state [historyKeys]int64
 		var ops []porcupine.Operation
 		wrong := 50 + random.IntN(100)
 		for i := range 200 {
