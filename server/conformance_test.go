@@ -1,11 +1,16 @@
 package server
 
 import (
+	"context"
+	"maps"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/test/conformance"
 )
 
@@ -42,40 +47,68 @@ func TestRealNodesConformWithDormantRanges(t *testing.T) {
 	})
 }
 
-// checkConformance starts the checks in parallel. They count the replicas that their nodes load.
+// skewedClocks sets each further node's clock back by 5 ms more. None is ahead of the test's clock,
+// by which some checks read.
+func skewedClocks() option {
+	var behind time.Duration
+	return func(cfg *Config) {
+		shift := -behind
+		behind += 5 * time.Millisecond
+		cfg.Machine.Clock = func() *osclock.Clock {
+			return osclock.NewShifted(func() time.Duration { return shift })
+		}
+	}
+}
+
+// startFiveNodes starts a cluster whose user keys are on nodes 3 to 5, and whose fastest clock is
+// therefore on a node without them. Placement is paused: a change of replicas outdates the client's
+// range cache, which costs a read-only transaction an attempt, and the checks count attempts.
+func startFiveNodes(t *testing.T, opts []option) []*testNode {
+	nodes := startCluster(t, 3, opts...)
+	nodes[0].healthy(t, 3, 0)
+	eventually(t, "placement to pause", func(ctx context.Context) error {
+		_, err := nodes[0].Pause(ctx, &adminpb.PauseRequest{Paused: true})
+		return err
+	})
+	nodes = append(nodes, startNode(t, nodes, opts...), startNode(t, nodes, opts...))
+	nodes[0].relocate(t, 2, 3, 4, 5)
+	return nodes
+}
+
+// checkConformance starts the checks on nodes whose clocks differ. They count the replicas that
+// the nodes load.
 func checkConformance(t *testing.T, opts ...option) (loads *atomic.Uint64) {
 	if testing.Short() {
 		t.Skip("starts real nodes")
 	}
 	loads = new(atomic.Uint64)
-	for name, check := range map[string]func(*testing.T, *client.Client){
-		"Conflicts":    conformance.Conflicts,
-		"Counters":     conformance.Counters,
-		"Expiry":       conformance.Expiry,
-		"Past":         conformance.Past,
-		"Refusals":     conformance.Refusals,
-		"Transactions": conformance.Transactions,
-		"Watches":      conformance.Watches,
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			nodes := startCluster(t, 3, opts...)
-			// A change of replicas outdates the client's range cache, which costs a read-only
-			// transaction an attempt, and the checks count attempts.
-			nodes[0].healthy(t, 3, 0)
-			check(t, openClient(t, nodes...))
-			for _, r := range nodes {
-				loads.Add(r.n.table.Counters().Loads)
-			}
-		})
-	}
+	t.Run("FiveNodes", func(t *testing.T) {
+		t.Parallel()
+		nodes := startFiveNodes(t, slices.Concat(opts, []option{skewedClocks()}))
+		checks := map[string]func(*testing.T, *client.Client){
+			"Conflicts":    conformance.Conflicts,
+			"Counters":     conformance.Counters,
+			"Expiry":       conformance.Expiry,
+			"Past":         conformance.Past,
+			"Refusals":     conformance.Refusals,
+			"Transactions": conformance.Transactions,
+			"Watches":      conformance.Watches,
+		}
+		for _, name := range slices.Sorted(maps.Keys(checks)) {
+			t.Run(name, func(t *testing.T) { checks[name](t, openClient(t, nodes...)) })
+		}
+		for _, r := range nodes {
+			loads.Add(r.n.table.Counters().Loads)
+		}
+	})
 	for name, check := range map[string]func(*testing.T, *client.Client, conformance.Nodes){
 		"Failover":      conformance.Failover,
 		"WatchFailover": conformance.WatchFailover,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			nodes := startCluster(t, 3, opts...)
+			// These checks stop a majority of the replicas by their numbers.
+			nodes := startCluster(t, 3, slices.Concat(opts, []option{skewedClocks()})...)
 			check(t, openClient(t, nodes...), realNodes{t, nodes})
 		})
 	}

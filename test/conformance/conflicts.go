@@ -5,14 +5,11 @@
 package conformance
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/proto/adminpb"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // state is a key's state before a comparison.
@@ -56,7 +53,7 @@ func Conflicts(t *testing.T, c *client.Client) {
 	suite := conflicts{T: t, c: c}
 	for i, prefix := range []string{"conflict/a/", "conflict/b/"} {
 		if i > 0 {
-			suite.split(prefix)
+			split(t.Context(), t, c, prefix)
 		}
 		suite.prefix = prefix
 		suite.oneKey()
@@ -70,17 +67,6 @@ type conflicts struct {
 	c      *client.Client
 	prefix string
 	made   int
-}
-
-func (s *conflicts) split(at string) {
-	s.Helper()
-	err := s.c.Admin(s.Context(), func(ctx context.Context, a adminpb.AdminClient) error {
-		_, err := a.SplitRange(ctx, &adminpb.SplitRangeRequest{Key: kv.UserKey(nil, []byte(at))})
-		return err
-	})
-	if err != nil {
-		s.Fatalf("split at %q: %v", at, err)
-	}
 }
 
 // states creates one new key for each state, in key order.

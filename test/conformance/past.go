@@ -20,7 +20,6 @@ func Past(t *testing.T, c *client.Client) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
-	// Pause between writes so that each value is written in a different millisecond.
 	var versions []client.Version
 	var times []time.Time
 	before, err := c.Put(ctx, []byte("before-past"), nil)
@@ -37,7 +36,10 @@ func Past(t *testing.T, c *client.Client) {
 		}
 		versions = append(versions, version)
 		times = append(times, version.Time())
-		pause(5 * time.Millisecond)
+		// The next value needs another millisecond, and a leader with a slow clock may stay in one.
+		for tick := version; tick.Time().Equal(version.Time()); pause(time.Millisecond) {
+			tick = put(ctx, t, c, "before-past", "")
+		}
 	}
 	for i := range versions {
 		wantAll(ctx, t, c, fmt.Append(nil, i), client.AtVersion(versions[i]))

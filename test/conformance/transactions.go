@@ -1,15 +1,12 @@
 package conformance
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/proto/adminpb"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Transactions checks the semantics of transactions, in one range and across two.
@@ -18,7 +15,7 @@ func Transactions(t *testing.T, c *client.Client) {
 	for _, prefix := range []string{"txn/one/", "txn/two/"} {
 		s := transactions{T: t, c: c, prefix: prefix}
 		if prefix == "txn/two/" {
-			s.split(prefix + "m")
+			split(t.Context(), t, c, prefix+"m")
 		}
 		s.wholeOrNothing()
 		s.versions()
@@ -43,15 +40,6 @@ type transactions struct {
 	*testing.T
 	c      *client.Client
 	prefix string
-}
-
-func (s *transactions) split(at string) {
-	s.Helper()
-	err := s.c.Admin(s.Context(), func(ctx context.Context, a adminpb.AdminClient) error {
-		_, err := a.SplitRange(ctx, &adminpb.SplitRangeRequest{Key: kv.UserKey(nil, []byte(at))})
-		return err
-	})
-	s.check(err)
 }
 
 func (s *transactions) key(k string) []byte { return []byte(s.prefix + k) }

@@ -8,8 +8,6 @@ import (
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/proto/adminpb"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 // Watches checks a watch on a span while its keys are written and its ranges split. Every change
@@ -178,18 +176,6 @@ func put(
 		t.Fatalf("put %s: %v", key, err)
 	}
 	return v
-}
-
-func split(ctx context.Context, t *testing.T, c *client.Client, key string) {
-	t.Helper()
-	err := c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) error {
-		at := kv.UserKey(nil, []byte(key))
-		_, err := admin.SplitRange(ctx, &adminpb.SplitRangeRequest{Key: at})
-		return err
-	})
-	if err != nil {
-		t.Fatalf("split at %s: %v", key, err)
-	}
 }
 
 // follow runs a watch in the background until the test ends, and returns its batches.
