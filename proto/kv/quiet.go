@@ -9,8 +9,8 @@ package kv
 // Otherwise the client holds the keys and repeats the round. A hold is a brief reservation with an
 // Age, and a request with Since and the hold's Ticket releases the keys and spans that it overlaps.
 //
-// Since, Age, VerbNodeRead and VerbCollectClocks need version.QuietReads. A client learns the
-// cluster version from a node's Hello, and from Response.ClusterVersion if it rises later.
+// Since, Age and VerbNodeRead need version.QuietReads. A client learns the cluster version from a
+// node's Hello, and from Response.ClusterVersion if it rises later.
 
 // FlagCheckPage limits the quiet check of a scan to its page. Without it, the check covers the
 // request's whole span, which must lie in one range.
