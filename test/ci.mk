@@ -42,7 +42,8 @@ with-processes:
 # These have no deadlines, and get the CPU time that the others leave.
 without-processes:
 	@nice $(MAKE) SIM_TIMEOUT=45m SEEDS=3 timed-test-unit-rest $(STATIC:%=timed-%) \
-	  timed-sim-rest timed-canary-quick timed-sites timed-race-compile timed-test-distance
+	  timed-sim-rest timed-canary-quick timed-interleave-quick timed-sites timed-race-compile \
+	  timed-test-distance
 # These need all cores to meet their deadlines.
 alone:
 	@$(MAKE) timed-race-packages
@@ -64,6 +65,7 @@ static: $(STATIC) ## go vet, staticcheck, actionlint, generate-check and api-che
 vet:
 	$(GO) vet ./...
 	$(GO) vet -tags canary $(PLANTED)
+	$(GO) vet -tags interleave ./test/bubble/interleave
 	cd cmd/flotilla-loadtest/postgres && $(GO) vet .
 staticcheck:
 	GOGC=300 $(TOOL) honnef.co/go/tools/cmd/staticcheck ./...
@@ -105,7 +107,7 @@ test-tools: ## the unit tests of the command line, backups, the other tools and 
 test-unit-rest: ## the placement simulator, costly unit tests, the fake clock, the models, and the store with encryption
 	$(UNIT) ./placement/sim -short -shapes=6 -turmoils=2
 	$(UNIT) -run '$(COSTLY)' ./placement
-	$(UNIT) ./test/bubble ./test/models/...
+	$(UNIT) ./test/bubble ./test/bubble/interleave/instrument ./test/models/...
 	$(UNIT) -skip '$(EXHAUSTIVE)' ./store -store.encrypted
 
 .PHONY: test-manual
@@ -137,6 +139,21 @@ CANARY = GOGC=300 $(TEST) -count=1 -timeout 60m -tags canary -run 'Canary|Plante
 canary-quick: ## only one planted bug for each checker of the simulator and of "make sites"
 	cd test/sim && $(CANARY) -short
 	$(CANARY) ./test/bubble/sites
+
+# The packages whose goroutines "make interleave" pauses. They and their importers are compiled again;
+# all others come from the build of canary-quick.
+INTERLEAVED := ./client ./client/core ./etcd ./internal/dormant ./multiraft ./nodelease ./ranges ./rpc \
+  ./server $(addprefix ./server/,api fairshare internal/pool kvservice watchservice) \
+  ./store $(addprefix ./store/,encfs mvcc mvcc/gaps rowcache wal)
+# On the fake clock, a second core only adds the cost of waking it.
+INTERLEAVE_TEST = cd test/bubble/interleave && GOGC=300 $(TEST) -count=1 -cpu 1 -tags canary,interleave \
+  -overlay $(abspath $(BIN))/interleave/overlay.json -ldflags=-checklinkname=0
+
+.PHONY: interleave-overlay interleave-quick
+interleave-overlay:
+	$(GO) run ./test/bubble/interleave/instrument $(BIN)/interleave $(INTERLEAVED)
+interleave-quick: interleave-overlay ## a short search of goroutine interleavings, and its planted bugs
+	$(INTERLEAVE_TEST) -timeout 45m
 
 # These tests diagnose or cause a shortage of CPU time, so nothing may run beside them.
 ALONE := ^Test(Cause|LargeCalls)

@@ -5,8 +5,10 @@
 FIRST   ?= 1
 SEEDS   ?= 50
 REWINDS ?= 15
-# How long "make endurance" runs.
+# How long "make endurance" and "make interleave" run.
 LENGTH ?= 2h
+# More flags for "make interleave": see test/bubble/interleave/doc.go.
+INTERLEAVE ?=
 # How long "make fuzz" runs each target.
 FUZZTIME ?= 30s
 # The length of each measurement, and more flags: see "go run ./test/bench -help".
@@ -19,7 +21,7 @@ test-release: ## the slow checks that a release must pass in addition to test-al
 	@code=0; \
 	$(MAKE) -k -j2 timed-cross-build timed-test-python-versions timed-test-typescript-runtimes || code=1; \
 	$(MAKE) -k -j2 timed-canary timed-test-invariants timed-test-exhaustive \
-	  timed-sim timed-sim-placement timed-sites || code=1; \
+	  timed-sim timed-sim-placement timed-sites timed-interleave LENGTH=10m || code=1; \
 	$(MAKE) -k -j1 timed-race-rest timed-process-full timed-process-alone timed-test-kubernetes \
 	  timed-test-size timed-test-shipped timed-endurance LENGTH=5m || code=1; \
 	exit $$code
@@ -92,6 +94,11 @@ test-invariants: ## Pebble's costly assertions, in the tests that test-race leav
 sim: ## simulated clusters with faults: FIRST=1 SEEDS=50 REWINDS=15
 	$(SIM) -sim.first=$(FIRST) -sim.seeds=$(SEEDS)
 	$(SIM_SEEDS) -sim.first=$(FIRST) -sim.seeds=$(REWINDS) -sim.rewind
+
+.PHONY: interleave
+interleave: interleave-overlay ## search goroutine interleavings for stale reads: LENGTH=2h FIRST=1
+	$(INTERLEAVE_TEST) -timeout 0 -run '^TestSearch$$' -interleave.first=$(FIRST) -interleave.length=$(LENGTH) \
+	  $(INTERLEAVE)
 
 .PHONY: sim-placement
 sim-placement: ## the placement simulator, with all its seeds and sizes

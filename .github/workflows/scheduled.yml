@@ -22,6 +22,7 @@ jobs:
           - target: test-long # new simulator seeds
           - target: fuzz # test-long reaches this only if every seed passes
           - target: drill
+          - target: interleave # two hours of new seeds
           - target: test-etcd-suite
           - target: test-etcd-clients
             packages: python3-etcd3 patroni python3-etcd postgresql nodejs npm
