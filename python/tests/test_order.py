@@ -333,7 +333,7 @@ def test_a_cancelled_write_that_arrives_late_does_not_undo_an_overwrite(
             if later == "add":
                 assert await db.increment("k") == 1
             elif later == "transact":
-                await db.transact(lambda tx: (tx.put("a", ""), tx.put("k", "1")))
+                await db.transact(lambda tx: tx.put("k", "1"))
             else:
                 await db.delete_range("k")
             await put_in_vain(db, "k")
