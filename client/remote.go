@@ -26,8 +26,11 @@ func (c *txnRunner) Do(ctx context.Context, request *kv.Request) (kv.Response, e
 	return r, failure(request.Verb.String(), key, &r, cause)
 }
 
-// ViewAt is View at a given snapshot. If that is 0, the first read chooses it.
+// ViewAt is View at a given snapshot. If that is 0, it is View.
 func (c *txnRunner) ViewAt(ctx context.Context, at Version, f func(r Reader) error) error {
+	if at == 0 {
+		return c.View(ctx, f)
+	}
 	tx := c.newTx(ctx, &retryState{certify: true, snapshot: snapshot{at: hlcOf(at)}})
 	defer tx.end(nil)
 	return f(tx.NoConflict())

@@ -10,12 +10,13 @@ import (
 // View calls f once, with a reader whose reads all come from one snapshot. Nothing is validated or
 // retried, no writer is delayed, and there is no limit on the keys. View returns f's error.
 //
-// The snapshot is consistent: it has all of a transaction's writes or none, and with each
-// transaction, all that it read. It includes every write that this client has made or read before
-// the call, and every write to the key or span of f's first read that was acknowledged before the
-// call. Another client's write to other keys may be missing if it was acknowledged just before the
-// call, by no longer than the nodes' clocks differ. A read-only [Client.Txn] has no such gap, but
-// may run its function again.
+// The snapshot has every write that was acknowledged, or returned by any read, before the call. It
+// has all of a transaction's writes or none, and with each transaction, all that it read. Of two
+// unrelated writes that both overlap the view's first read, it may have only the later one. A
+// read-only [Client.Txn] rules that out too.
+//
+// The first read waits for a node to collect the other nodes' clocks. If a range is unavailable at
+// that time, and its keys are written after it returns, reading them fails with [ErrUnavailable].
 //
 // Once the snapshot is older than the nodes' --gc-window, reads may fail with [ErrTooOld].
 func (c *Client) View(ctx context.Context, f func(r Reader) error) error {
@@ -24,7 +25,7 @@ func (c *Client) View(ctx context.Context, f func(r Reader) error) error {
 
 // View implements Client.View.
 func (c *txnRunner) View(ctx context.Context, f func(r Reader) error) error {
-	tx := c.newTx(ctx, &retryState{certify: true})
+	tx := c.forView(false).newTx(ctx, &retryState{certify: true})
 	defer tx.end(nil)
 	return f(tx.NoConflict())
 }
@@ -48,8 +49,7 @@ func (c *Client) Begin(ctx context.Context) *Transaction { return c.txns.Begin(c
 
 // Begin implements Client.Begin.
 func (c *txnRunner) Begin(ctx context.Context) *Transaction {
-	// A snapshot that the client estimates may precede a finished write, and nothing would retry.
-	tx := c.newTx(ctx, &retryState{certify: true})
+	tx := c.forView(true).newTx(ctx, &retryState{certify: true})
 	tx.claims = make(claims)
 	runtime.AddCleanup(tx, claims.release, tx.claims) // they count against the sessions' limits
 	return &Transaction{Tx: tx}

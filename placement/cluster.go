@@ -62,6 +62,7 @@ type cluster struct {
 
 	sets    btree.Map[uint64, *replicaSet] // by ID
 	lastSet uint64                         // most recently assigned ID
+	fewest  fewestVoters                   // cached for Driver.Quorums
 
 	// The ranges that need a change; see cluster_queue.go.
 	repairQueue  *btree.BTreeG[repairItem]

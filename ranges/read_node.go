@@ -7,6 +7,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -43,6 +44,9 @@ func (n *nodeTimestamp) run(t *Table) {
 	n.resume, n.parts = resume, make([]timestampPart, 0, len(leaders)+len(entries))
 	b := &leaseReads{table: t, list: make([]read, 0, len(leaders))}
 	for _, r := range leaders {
+		if n.req.Flags&kv.FlagBrief != 0 && t.hasStalledLocks(r.id) {
+			continue // the other ranges' timestamps would wait for it
+		}
 		if part := n.add(r.descriptor().GetStart(), r.descriptor().GetEnd()); part != nil {
 			req := &kv.Request{Verb: kv.VerbReadTimestamp, Key: part.start, End: part.end}
 			b.list = append(b.list, read{r: r, req: req, done: func(resp *kv.Response) {
@@ -61,6 +65,13 @@ func (n *nodeTimestamp) run(t *Table) {
 		b.begin()
 	}
 	n.confirmMarks(t, entries, n.parts[len(b.list):])
+}
+
+// hasStalledLocks reports whether a range has locks that wait for an unavailable range.
+func (t *Table) hasStalledLocks(id ids.RangeID) bool {
+	t.stalled.mu.Lock()
+	defer t.stalled.mu.Unlock()
+	return len(t.stalled.awaited[id]) > 0
 }
 
 // add adds the part for a range, or returns nil if it has none of the request's keys.

@@ -94,6 +94,8 @@ func (c *Core) begin(now time.Duration, call *Call) {
 	}
 	c.initSub(&op.page, op, r)
 	switch {
+	case r.Verb == kv.VerbCollectClocks:
+		c.beginCollect(now, op)
 	case r.Verb.Keys() == kv.Span && bytes.Compare(op.start, op.end) >= 0:
 		c.end(op, &kv.Response{Timestamp: op.fixed})
 	case r.Verb == kv.VerbDeleteRange && op.fixed != 0 && !call.checkOnly:

@@ -89,6 +89,7 @@ type Core struct {
 	cancelled  cancelledRequests
 	timers     timers
 	watching   watching
+	clocks     clockRounds
 
 	stamp       hlc.Timestamp // highest clock stamp received
 	stampAt     time.Duration // when stamp was last received

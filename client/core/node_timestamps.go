@@ -51,6 +51,10 @@ func (c *Core) askNodes(now time.Duration, op *operation) {
 
 // askNode is dispatch for a request to a node.
 func (c *Core) askNode(now time.Duration, l *subrequest) {
+	if l.relayed() {
+		c.relay(now, l)
+		return
+	}
 	healthy := c.healthy(now, l.node)
 	if !healthy {
 		// A distant node may only be slow to connect, so a later probe may ask it again.
@@ -66,12 +70,17 @@ func (c *Core) askNode(now time.Duration, l *subrequest) {
 // nodeAnswered handles the end of a request to a node, whatever its outcome.
 func (c *Core) nodeAnswered(now time.Duration, l *subrequest, r *kv.Response) {
 	op := l.op
+	switch {
+	case l.relayed():
+		c.relayAnswered(now, l, r)
+		return
+	case l == &op.page: // see callNode
+		c.end(op, r)
+		return
+	}
 	c.drop(l)
 	if r.Code == kv.CodeOK {
-		op.highest = max(op.highest, r.Timestamp)
-		for _, row := range r.Rows {
-			op.covered = append(op.covered, kv.Check{Key: row.Key, End: row.Value})
-		}
+		op.highest, op.covered = max(op.highest, r.Timestamp), append(op.covered, r.Spans()...)
 		if r.More && bytes.Compare(r.ResumeKey, l.req.Key) > 0 {
 			l.req.Key, l.sent = r.ResumeKey, false
 			c.dispatch(now, l)

@@ -51,7 +51,7 @@ func TestEveryBugIsListedOnce(t *testing.T) {
 	var names []string
 	files := []string{
 		"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go", "site.go", "scan.go", "dormancy.go",
-		"read.go",
+		"read.go", "views.go",
 	}
 	for _, file := range files {
 		_, more := declared(t, file)

@@ -13,6 +13,9 @@ import (
 // redact removes information that the caller may not see from a response. It does not modify r,
 // which may be shared.
 func redact(r *kv.Response, request *kv.Request, perms *access.Set) *kv.Response {
+	if request.Verb == kv.VerbCollectClocks && len(r.Rows) > 0 {
+		return redactUncovered(r, perms)
+	}
 	r = RedactRanges(r, perms)
 	if isUnreadableAttachment(r.ResumeKey, perms) {
 		return &kv.Response{ID: r.ID, Code: kv.CodeDenied, Message: "the session has too many keys that you may not read: ask its owner or an administrator"}
@@ -32,6 +35,19 @@ func redact(r *kv.Response, request *kv.Request, perms *access.Set) *kv.Response
 	out := *r
 	out.Found = false
 	return &out
+}
+
+// redactUncovered clips a view's uncovered spans, whose bounds are those of ranges, like Clip.
+func redactUncovered(r *kv.Response, perms *access.Set) *kv.Response {
+	var spans []kv.Check
+	for _, span := range r.Spans() {
+		if key, end, ok := perms.Clip(span.Key, span.End); ok {
+			spans = append(spans, kv.Check{Key: key, End: end})
+		}
+	}
+	out := kv.Collected(r.Timestamp, spans)
+	out.ID = r.ID
+	return out
 }
 
 // RedactAttachments replaces the unreadable keys in a session's rows, which anyone with its ID may

@@ -146,6 +146,10 @@ func (c *Cluster) Handle(node ids.NodeID, r *kv.Request) *kv.Response {
 	out := &kv.Response{}
 	if !r.Verb.Known() {
 		out.Code = kv.CodeUnknownVerb
+	} else if r.Verb == kv.VerbCollectClocks {
+		for _, rg := range c.Ranges {
+			out.Timestamp = max(out.Timestamp, rg.Clock)
+		}
 	} else if refuse(r, out) {
 		out.ID = r.ID
 		return out
