@@ -60,7 +60,8 @@ const (
 
 	// VerbNodeTimestamp is VerbReadTimestamp for all ranges in [Key, End) that the node leads. The
 	// response has the highest timestamp, and a row for each span [Key, Value) that it holds for.
-	// If More is set, the node has not examined the keys from ResumeKey on.
+	// If More is set, the node has not examined the keys from ResumeKey on. With FlagBrief it
+	// omits ranges whose locks wait for an unavailable range.
 	VerbNodeTimestamp Verb = 23
 
 	// VerbAbortRequest decides a request with a single-use ID; see SingleUse.Abort.
@@ -73,7 +74,7 @@ const (
 	// VerbNodeRead gets the keys and checks the spans in Checks, in any of the node's ranges. With
 	// FlagKeysOnly it only checks the keys too. See quiet.go.
 	VerbNodeRead Verb = 26
-	// VerbCollectClocks returns a timestamp at or above the clocks of the cluster's nodes.
+	// VerbCollectClocks returns a view's snapshot, or a part of it; see ClocksMode.
 	VerbCollectClocks Verb = 27
 
 	verbCount = int(VerbCollectClocks) + 1 // includes 0, which stands for unknown verbs
