@@ -21,15 +21,15 @@
 //   - Many keys: [Client.Scan], [Client.DeleteRange], [Client.DeletePrefix] and [Client.Batch].
 //   - Atomic updates: [Client.Atomic] within one range, [Client.If] and [Client.Txn] across ranges,
 //     and [Client.Begin] for callers that retry by themselves.
-//   - Several reads at one snapshot: [Client.View].
+//   - Several reads at one snapshot: [Client.GetAll] and [Client.View].
 //   - Historical and follower reads: [AtVersion], [AtTime] and [Stale].
 //   - Change notifications: [Client.Watch].
 //   - Keys that disappear with their owner: [Client.NewSession].
 //
 // # Guarantees
 //
-// Single-key operations are linearizable, and transactions are strictly serializable. A scan or
-// range deletion operates on one snapshot, however many ranges it covers.
+// Single-key operations are linearizable. Transactions, GetAll and scans are strictly serializable.
+// A range deletion operates on one snapshot, however many ranges it covers.
 //
 // # Deadlines and retries
 //

@@ -51,3 +51,8 @@ func (internalFuncs) ScanBytes(n int) ScanOption {
 func (internalFuncs) ValidatedScan() ScanOption {
 	return scanOption(func(s *scan) { s.ahead.Validated = true })
 }
+
+// ViewScan gives Client.Scan the guarantees of Client.View, so that it delays no writer.
+func (internalFuncs) ViewScan() ScanOption {
+	return scanOption(func(s *scan) { s.ahead.Unchecked = true })
+}

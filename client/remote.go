@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -50,13 +49,14 @@ func (c *txnRunner) CommitRemote(
 	retry := &retryState{
 		c: c, remote: len(t.Reads) > 0, ticket: t.Retry.Ticket, reserved: t.Retry.Reserved,
 		conflicts: t.Retry.Conflicts, timeouts: t.Retry.Timeouts, request: t.Request,
+		age: t.Retry.Age,
 	}
 	defer retry.release()
 	for {
 		if retry.remote {
 			retry.snapshot = snapshot{at: t.Snapshot}
 			if t.Snapshot == t.Retry.Snapshot {
-				retry.snapshot.spans = t.Retry.Current
+				retry.snapshot.current = t.Retry.Current
 			}
 		}
 		tx := c.newTx(ctx, retry)
@@ -102,43 +102,25 @@ func (tx *Tx) addRemote(t *plumbing.RemoteTxn) {
 
 // queue prepares the caller's next attempt.
 //
-// A read-only transaction gets a verified snapshot, as in Txn, unless it has ignored one. Any other
+// A read-only transaction gets a current snapshot, as in Txn, unless it has ignored one. Any other
 // waits for its turn, and takes over the reservations. That begins with the second conflict, so a
 // caller that never retries leaves nothing reserved.
 func (s *retryState) queue(ctx context.Context, t *plumbing.RemoteTxn) plumbing.Retry {
-	retried := t.Retry.Conflicts+t.Retry.Timeouts > 0
-	if len(s.writes) == 0 && len(s.footprint) > 0 && s.conflicts <= conflictsBeforeReserve &&
-		(!retried || t.Snapshot == t.Retry.Snapshot) &&
-		s.verify(ctx, coarsen(s.widenRemote(t.Retry.Current)), coarsen(s.footprint)) {
-		return plumbing.Retry{
-			Conflicts: s.conflicts, Timeouts: s.timeouts,
-			Snapshot: s.snapshot.at, Current: s.snapshot.spans,
+	next := plumbing.Retry{Conflicts: s.conflicts, Timeouts: s.timeouts, Age: s.age}
+	ignored := t.Retry.Snapshot != 0 && t.Snapshot != t.Retry.Snapshot
+	// If ctx ends in either wait, the caller retries without a snapshot or reservations.
+	if len(s.writes) == 0 && len(s.reads) > 0 && !ignored {
+		s.checked = t.Retry.Current
+		if _ = s.findSnapshot(ctx, coarsen); s.snapshot.at != 0 {
+			next.Snapshot, next.Current = s.snapshot.at, s.snapshot.current
+			return next
 		}
 	}
-	if retried {
-		_ = s.wait(ctx) // if ctx has ended, the caller retries without reservations
+	if t.Retry.Conflicts+t.Retry.Timeouts > 0 {
+		_ = s.wait(ctx)
 	}
-	return plumbing.Retry{
-		Conflicts: s.conflicts, Timeouts: s.timeouts, Ticket: s.ticket, Reserved: s.reserved,
-	}
-}
-
-// widenRemote is widen, until that has failed. A remote attempt costs far more than a verification,
-// so it then tries all keys with the reads' common prefix, if those are in few ranges.
-func (s *retryState) widenRemote(verified []kv.Check) []kv.Check {
-	spans := widen(verified, s.footprint)
-	if s.conflicts < 3 {
-		return spans
-	}
-	all := (&core.Commit{Reads: slices.Concat(verified, spans)}).Footprint()
-	prefix := all[0].Key[:max(commonPrefix(all[0].Key, core.EndOf(all[len(all)-1])), 1)]
-	whole := kv.Check{Key: prefix, End: PrefixEnd(prefix)}
-	s.c.env.WithCore(func(k *core.Core, _ time.Duration) {
-		if k.RangesIn(whole, maxVerifiedRanges) <= maxVerifiedRanges {
-			all = []kv.Check{whole}
-		}
-	})
-	return all
+	next.Ticket, next.Reserved = s.ticket, s.reserved
+	return next
 }
 
 // CreateSession creates a session that only KeepAlive keeps alive.
@@ -176,7 +158,6 @@ const sessionsPerRead, firstSessionRows = 256, 64
 func (c *txnRunner) Sessions(tx *Tx, ids []SessionID) (map[SessionID]*Session, error) {
 	sessions := make(map[SessionID]*Session, len(ids))
 	for len(ids) > 0 {
-		tx.NoConflict().prepare(nil)
 		group, pages := ids[:1], make([]kv.Response, 1)
 		pages[0].More = true
 		if at := tx.currentSnapshot(); at != 0 && len(ids) > 1 {

@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"iter"
@@ -34,6 +35,8 @@ type scan struct {
 	ahead    kv.ReadAhead  // the window of the next page
 	wanted   int           // if not 0, the bytes that are still needed; see ScanBytes
 	readTime readTime      // the requested snapshot
+	small    int           // if not 0, a limit on the next page's bytes
+	stamps   *kv.Stamps    // those of a transaction
 	// held is the span whose history the cluster must keep. It is empty in a transaction or a view,
 	// which may still read any key.
 	held     kv.Check
@@ -72,8 +75,8 @@ func (k *block) clone(b []byte, size int) []byte {
 const touchEvery = 2 * time.Second
 
 // Scan iterates over the keys in [start, end) in order. All rows come from one snapshot, regardless
-// of concurrent writes and range changes. An empty start or end leaves that side unbounded. The
-// keys of locks and elections (package recipes) are omitted.
+// of concurrent writes and range changes, and the scan is strictly serializable. An empty start or
+// end leaves that side unbounded. The keys of locks and elections (package recipes) are omitted.
 //
 //	for row, err := range c.Scan(ctx, start, end, client.WithLimit(10)) {
 //		if err != nil {
@@ -85,6 +88,10 @@ const touchEvery = 2 * time.Second
 // An error ends the sequence. Rows are fetched in growing pages as the loop consumes them, from
 // several ranges at once, and it is safe to break out early. Each use of the sequence starts a new
 // scan.
+//
+// If a span of several ranges is being written, the scan delays its writers for one round trip,
+// before the first row. With a limit, that normally applies only to the keys up to the last row. A
+// scan of more than 1,024 ranges delays nobody, and has the guarantees of [Client.View].
 //
 // The loop body may be slow: the cluster keeps the snapshot of [start, end) while the scan runs,
 // for up to a day or until a disk is nearly full. After that the scan fails with [ErrTooOld]. Other
@@ -193,6 +200,7 @@ func (c *Client) touch(ctx context.Context, req *kv.Request) {
 func (s *scan) request() *kv.Request {
 	r := &kv.Request{
 		Verb: kv.VerbScan, Key: s.lo, End: s.hi, Flags: s.flags, Timestamp: s.at, Ahead: s.ahead,
+		Stamps: s.stamps,
 	}
 	if left := s.limit - s.count; s.limit > 0 && left <= kv.MaxScanLimit-s.spare {
 		r.Limit = uint32(left + s.spare)
@@ -200,7 +208,7 @@ func (s *scan) request() *kv.Request {
 	if s.wanted > 0 {
 		r.SetPageBytes(s.wanted)
 	} else if r.Limit == 0 && s.ahead.Bytes() < kv.MaxScanBytes {
-		r.SetPageBytes(s.ahead.Bytes())
+		r.SetPageBytes(min(cmp.Or(s.small, kv.MaxScanBytes), s.ahead.Bytes()))
 	}
 	if s.at != 0 && s.held.End != nil {
 		r.SetHeldSpan(s.held.Key, s.held.End)
@@ -211,7 +219,7 @@ func (s *scan) request() *kv.Request {
 // take yields the rows of a page and reports whether to fetch another one.
 func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool, err error) {
 	var keys, values block
-	s.at, s.ahead = r.Timestamp, r.Ahead
+	s.at, s.ahead, s.small = r.Timestamp, r.Ahead, min(scanGrowth*s.small, kv.MaxScanBytes)
 	if s.wanted > 0 {
 		s.wanted = max(s.wanted-r.DataBytes(), min(s.wanted, kv.ReadAhead{}.Bytes()))
 	}

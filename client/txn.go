@@ -54,11 +54,11 @@ const (
 // returns that error. [ErrUnavailable] means that the transaction did not commit and never will.
 // [ErrUnknownOutcome] means that the response to the commit was lost.
 //
-// A read-only transaction is not aborted by writers, however long it runs, and does not block them.
-// f runs once if it starts with a Get and stays within one range, or makes a single scan.
-// Otherwise, or if that range has just been split or moved, it may run a second time, at a snapshot
-// verified for the keys it read. If it reads different keys each time it may need more attempts,
-// and after seven it delays writers as a read-write transaction does.
+// A read-only transaction never fails because of writers, however long it runs. f runs once if it
+// starts with a Get and stays within one range, if it makes a single scan without a limit, or if
+// nothing writes its keys meanwhile. Otherwise the client delays the writers of those keys for a
+// round trip, and runs f again at a snapshot that is current for them. If f reads different keys
+// each time, it may need one more attempt for each range.
 //
 // Before it retries, a transaction reserves the contended keys, and others wait for it for at most
 // 5 s. If f repeatedly takes longer than that and conflicts, or repeatedly outlasts the nodes'
@@ -73,7 +73,8 @@ type txnRunner struct {
 	env      plumbing.Env
 	clientID uint64
 	cluster  uint64 // the cluster's ID, for positions
-	readSets readSets
+	// firstPage, if set, adapts the size of a scan's first page; see firstPageBytes.
+	firstPage *atomic.Int32
 }
 
 // Txn implements Client.Txn. The two-phase commit itself is in client/core/txn.go.
@@ -102,8 +103,7 @@ func (c *txnRunner) try(
 
 func (c *txnRunner) newTx(ctx context.Context, retry *retryState) *Tx {
 	tx := &Tx{c: c, ctx: ctx, began: c.env.Now(), reads: make(map[string]*txRead)}
-	tx.reserved, tx.certify = len(retry.reserved) > 0, retry.certify
-	tx.use(retry.snapshot)
+	tx.reserved, tx.view, tx.snapshot = len(retry.reserved) > 0, retry.certify, retry.snapshot
 	return tx
 }
 
@@ -123,9 +123,6 @@ func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 	if t == nil {
 		return false, tx.err
 	}
-	if tx.predicted != nil && (len(t.Writes) > 0 || !core.Covers(t.Footprint(), tx.predicted)) {
-		c.readSets.forget(tx.firstKey)
-	}
 	t, r, cause := retry.commit(ctx, t, function)
 	if tx.dropOptional(&r) {
 		t, r, cause = retry.commit(ctx, tx.end(nil), function)
@@ -135,7 +132,6 @@ func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 		if tx.err == nil {
 			tx.version.Store(uint64(r.Timestamp))
 			tx.attached.apply()
-			retry.succeeded(t)
 		}
 		return false, tx.err
 	case kv.CodeConflict, kv.CodeLocked, kv.CodeBelowThreshold:
@@ -144,9 +140,6 @@ func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 			return true, nil
 		}
 		retry.noteConflict(t, function, c.env.Now()-began)
-		if retry.readOnly && tx.err == nil && tx.firstKey != nil {
-			retry.firstKey = tx.firstKey
-		}
 		// Reads below the GC threshold cannot be validated, and nodes report that as a conflict.
 		if c.isCollectable(t.Since) {
 			err := retry.outlived(function)
@@ -186,7 +179,8 @@ type Tx struct {
 	began    time.Duration
 	reserved bool // the attempt holds reservations, so others may be waiting for it
 	borrows  bool // the values that are put never change, so they need no copy
-	certify  bool // the leader that serves the first read chooses the snapshot
+	readOnly bool // see ReadOnly
+	view     bool // the runner's env collects the clocks before the first read
 
 	first      signal.Mutex // held by the read that chooses the snapshot
 	sequenceMu signal.Mutex // held during a read-modify-write of a counter
@@ -196,20 +190,19 @@ type Tx struct {
 
 	mu    sync.Mutex
 	ended bool
-	// at is the read snapshot, 0 until it is chosen. It must never change afterwards: concurrent
-	// reads use it immediately, and the commit validates all reads from this timestamp on.
-	at        hlc.Timestamp
-	chosen    bool // the snapshot was chosen by the client, not by a leader
-	unchecked bool // a read that is not in the read set may have chosen the snapshot
-	// current lists the spans in which the snapshot is known to be up to date; see txn_snapshot.go.
-	current   []kv.Check
-	firstKey  []byte     // key of the first read; nil if the snapshot came from an earlier attempt
-	predicted []kv.Check // the readSets entry for firstKey
+	// The snapshot's timestamp is 0 until it is chosen. It must never change afterwards: concurrent
+	// reads use it immediately, and the commit validates all reads from this timestamp on. Only the
+	// core writes the stamps, during the first read.
+	snapshot
 
-	reads  map[string]*txRead
-	spans  []kv.Check
-	writes btree.Map[string, kv.Op]
-	bytes  int
+	reads      map[string]*txRead
+	batches    []txBatch // reads that are not in the map yet
+	spans      []kv.Check
+	quietSpans map[int]bool // the indexes of the spans whose scans were quiet
+	// deletedUntil has the position up to which the transaction has deleted the rows of a scan.
+	deletedUntil map[scanStart][]byte
+	writes       btree.Map[string, kv.Op]
+	bytes        int
 	// optional has the keys that only PutIfSpace has written.
 	optional map[string]bool
 	// readBytes is the total size of the keys read, which the commit sends for validation.
@@ -271,25 +264,11 @@ func (tx *Tx) acquireSnapshot() (at hlc.Timestamp, release func()) {
 	return 0, tx.first.Unlock
 }
 
-// fixPresent sets the snapshot to the estimated cluster time, so that concurrent reads need not
-// wait for the first one to choose it. Any timestamp is safe, because a later change to a key that
-// was read causes a retry.
-func (tx *Tx) fixPresent() {
-	at, release := tx.acquireSnapshot()
-	defer release()
-	if at == 0 {
-		at = tx.c.present() // 0 if no node has responded yet
-		tx.mu.Lock()
-		tx.at, tx.chosen = at, at != 0
-		tx.mu.Unlock()
-	}
-}
-
 // fix sets the snapshot.
 func (tx *Tx) fix(at hlc.Timestamp) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	tx.at = at
+	tx.at, tx.current = at, nil
 }
 
 // Put buffers a write until the transaction commits. An invalid key or value makes [Client.Txn]
@@ -372,10 +351,12 @@ func (tx *Tx) fail(err error) {
 
 // checkLimits fails the transaction if it exceeds a limit. REQUIRES: mu is held.
 func (tx *Tx) checkLimits() {
+	if tx.writes.Len() == 0 {
+		return
+	}
+	tx.indexBatches()
 	detail := ""
 	switch {
-	case tx.writes.Len() == 0:
-		return
 	case tx.writes.Len() > MaxTxnWrites:
 		detail = fmt.Sprintf("more than %d keys written", MaxTxnWrites)
 	case len(tx.reads)+len(tx.spans) > MaxTxnReads:
@@ -403,17 +384,19 @@ func (tx *Tx) end(err error) *core.Commit {
 		tx.err = err
 	}
 	// The spans stay intact, because dropOptional needs a second commit.
-	t := &core.Commit{Since: tx.at, Reads: slices.Clip(tx.spans), Current: tx.current}
-	t.Chosen = tx.chosen || tx.unchecked
-	if tx.validateFrom != 0 && (t.Since == 0 || tx.validateFrom < t.Since) {
-		t.Since, t.Current = tx.validateFrom, nil
-	}
+	t := &core.Commit{Since: tx.at, Reads: slices.Clip(tx.spans)}
 	if tx.err != nil {
 		if tx.at == 0 || tx.ctx.Err() != nil {
 			return nil
 		}
 		tx.writes.Clear()
+	} else if tx.validateFrom != 0 && (t.Since == 0 || tx.validateFrom < t.Since) {
+		t.Since = tx.validateFrom
 	}
+	if tx.writes.Len() == 0 && t.Since == tx.at && tx.isQuiet() {
+		return &core.Commit{Since: tx.at, Quiet: true}
+	}
+	tx.indexBatches()
 	tx.writes.Scan(func(k string, op kv.Op) bool {
 		if tx.reads[k] != nil && !canary.On(canary.TxnLostUpdate) {
 			op.Expect, op.ExpectedVersion = kv.ExpectUnchanged, tx.at
@@ -423,13 +406,14 @@ func (tx *Tx) end(err error) *core.Commit {
 		return true
 	})
 	t.Reads = slices.Grow(t.Reads, max(len(tx.reads)-len(t.Writes), 0))
-	for k := range tx.reads {
-		if _, written := tx.writes.Get(k); !written {
+	partly := canary.On(canary.SnapshotPartlyRefreshed) && len(t.Writes) == 0
+	for k, read := range tx.reads {
+		if _, written := tx.writes.Get(k); !written && !(partly && read.quiet) {
 			t.Reads = append(t.Reads, kv.Check{Key: []byte(k)})
 		}
 	}
 	if len(t.Writes) > 0 && tx.validateFrom > t.Since && tx.onlyRequiresSessions(t.Reads) {
-		t.Since, t.Current = tx.validateFrom, nil
+		t.Since = tx.validateFrom
 	}
 	if canary.On(canary.TxnReadsUnchecked) && len(t.Writes) == 0 {
 		t.Reads = nil

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -55,16 +54,6 @@ func TestOnlyBlindWritesAreSentAgain(t *testing.T) {
 		}
 	}
 }
-
-// laggingEnv makes the client's estimate of the cluster time stand still.
-type laggingEnv struct{ plumbing.Env }
-
-func (e laggingEnv) WithCore(f func(*core.Core, time.Duration)) {
-	e.Env.WithCore(func(k *core.Core, _ time.Duration) { f(k, 0) })
-}
-
-// Lag makes the transaction underestimate the cluster time, as a distant client does.
-func (tx *Tx) Lag() { tx.c = &txnRunner{env: laggingEnv{tx.c.env}, clientID: tx.c.clientID} }
 
 // The key that a consumer has lost is gone, so a reservation of that key would not keep its turn. One
 // of the whole span would block producers.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -34,12 +35,12 @@ type retryState struct {
 	reserved  [][]byte // one key from each range in which it holds a reservation
 	waitedFor string   // why a reservation was still pending when the context ended
 
-	readOnly   bool     // the last attempt wrote nothing
-	chosen     bool     // the client chose the last attempt's snapshot
-	snapshot   snapshot // a verified snapshot for the next attempt
-	certify    bool     // the next attempt reads a single range, whose leader chooses the snapshot
-	firstKey   []byte   // the first read of the first attempt, if that was read-only
-	unverified int      // consecutive failures to verify a snapshot
+	age hlc.Timestamp // see core.Commit.Age
+
+	readOnly bool       // the last attempt wrote nothing
+	checked  []kv.Check // what its snapshots have been checked for; see findSnapshot
+	snapshot snapshot   // for the next attempt
+	certify  bool       // see Tx.view
 
 	remote   bool // another process makes the reads
 	request  kv.SingleUse
@@ -57,12 +58,6 @@ const (
 	// A transaction with at most fewKeys keys reserves all of them after its first conflict. If it
 	// queued for just one, the transactions queued on its other keys would keep overtaking it.
 	fewKeys = 16
-	// conflictsBeforeReserve is the number of conflicts after which a read-only transaction
-	// reserves keys.
-	conflictsBeforeReserve = 7
-	// maxReadOnlyConflicts is the number of conflicts after which a read-only transaction fails,
-	// because neither a verified snapshot nor a reservation has helped.
-	maxReadOnlyConflicts = 12
 	// maxOverruns limits both the consecutive attempts that run longer than their reservation and
 	// the total attempts whose snapshot is garbage collected.
 	maxOverruns = 3
@@ -74,7 +69,7 @@ func (s *retryState) wantsAll() bool {
 	few := len(s.footprint) <= fewKeys &&
 		!slices.ContainsFunc(s.footprint, func(c kv.Check) bool { return len(c.End) > 0 })
 	return len(s.footprint) > 0 &&
-		(few || s.readOnly || s.conflicts > conflictsAtOneKey || s.wantsAllEarly())
+		(few || s.conflicts > conflictsAtOneKey || s.wantsAllEarly())
 }
 
 // wantsAllEarly reports whether a slow transaction should reserve all its keys and spans before
@@ -128,12 +123,6 @@ func (s *retryState) choices() (choices [][]kv.Check) {
 
 // hopeless returns an error if further retries are unlikely to succeed.
 func (s *retryState) hopeless() error {
-	if s.readOnly && s.unverified >= maxOverruns {
-		return &Error{Verb: txnVerb, Kind: ErrUnavailable, Detail: "could not verify a consistent snapshot: the keys span several ranges and are modified more than once per network round trip; run the client closer to the cluster, or read with Scan or AtVersion"}
-	}
-	if s.readOnly && s.conflicts >= maxReadOnlyConflicts {
-		return &Error{Verb: txnVerb, Kind: ErrUnavailable, Detail: "too many conflicts: each attempt reads different keys across several ranges, and those keys are being modified concurrently; begin the transaction with a Scan that covers them, or read with AtVersion"}
-	}
 	if s.overruns < maxOverruns {
 		return nil
 	}
@@ -189,13 +178,10 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 	}
 	s.conflicts++
 	s.ran, s.writes, s.unlocked, s.reads = ran, t.Writes, t.Unlocked, t.Reads
-	s.footprint, s.readOnly, s.chosen = t.Footprint(), len(t.Writes) == 0 && !s.remote, t.Chosen
+	s.footprint, s.readOnly = t.Footprint(), len(t.Writes) == 0 && !s.remote
 	t.Contended = slices.DeleteFunc(t.Contended, kv.IsRequestRecord) // see Footprint
 	s.blocked = slices.DeleteFunc(slices.Clone(t.Contended),
 		func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) })
-	if t.Chosen && len(t.Current) > 0 {
-		s.snapshot.spans = t.Current // verified, possibly from a prediction
-	}
 	if len(t.Contended) == 0 {
 		return
 	}
@@ -216,8 +202,9 @@ func (s *retryState) commit(
 ) (_ *core.Commit, r kv.Response, cause error) {
 	for {
 		began := s.c.env.Now()
-		t.Ticket, t.Timeouts, t.Request = s.ticket, s.timeouts, s.request
+		t.Ticket, t.Timeouts, t.Request, t.Age = s.ticket, s.timeouts, s.request, s.age
 		r, cause = s.c.env.Commit(ctx, t)
+		s.age = t.Age
 		if r.Code == kv.CodeInvalid {
 			r, cause = s.confirmRefusal(ctx, t, r)
 		}
@@ -241,7 +228,7 @@ func (s *retryState) commit(
 func (s *retryState) confirmRefusal(
 	ctx context.Context, t *core.Commit, refusal kv.Response,
 ) (kv.Response, error) {
-	reads := &core.Commit{Since: t.Since, Chosen: true, Reads: slices.Clone(t.Reads)}
+	reads := &core.Commit{Since: t.Since, Reads: slices.Clone(t.Reads)}
 	adds := false
 	for i := range t.Writes {
 		w := &t.Writes[i]
@@ -274,66 +261,33 @@ func writesBlindly(ops []kv.Op, reads []kv.Check, key []byte) bool {
 		!core.Covers(reads, []kv.Check{{Key: key}})
 }
 
-// succeeded remembers what a read-only transaction that had to retry has read, for its next run.
-func (s *retryState) succeeded(t *core.Commit) {
-	if s.firstKey == nil || len(t.Writes) > 0 {
-		return
-	}
-	spans := s.snapshot.spans // they may have been widened
-	if read := t.Footprint(); !core.Covers(spans, read) {
-		spans = read
-	}
-	s.c.readSets.remember(s.firstKey, spans)
-}
-
 // wait blocks until the transaction should retry, or ctx ends.
 func (s *retryState) wait(ctx context.Context) error {
 	s.release()
-	verified := s.snapshot.spans
-	s.snapshot, s.certify = snapshot{}, false
-	// A verified snapshot does not help a function that reads unrelated keys each time, so
-	// periodically reserve its keys instead.
-	if s.readOnly && s.conflicts%(conflictsBeforeReserve+1) != 0 {
-		// A snapshot chosen by the leader is current for its whole range, unless the range has
-		// locks.
-		if s.certify = s.conflicts == 1 && s.chosen && s.c.inOneRange(s.footprint); s.certify {
-			return nil
+	s.snapshot = snapshot{}
+	if s.readOnly && len(s.reads) > 0 {
+		if err := s.findSnapshot(ctx, slices.Clip); s.snapshot.at != 0 || err != nil {
+			return err
 		}
-		if s.verify(ctx, widen(verified, s.footprint), s.footprint) {
-			s.unverified = 0
-			return nil
-		}
-		s.unverified++
+		return s.c.backoff(ctx, s.conflicts)
 	}
 	for _, spans := range s.choices() {
-		if granted, err := s.reserve(ctx, spans, 0); granted || err != nil {
+		if granted, err := s.reserve(ctx, spans); granted || err != nil {
 			return err
 		}
 	}
 	return s.c.backoff(ctx, s.conflicts+s.timeouts)
 }
 
-// verify finds a snapshot for the next attempt, and reports whether it did.
-func (s *retryState) verify(ctx context.Context, widened, read []kv.Check) bool {
-	s.snapshot = s.c.verifySnapshot(ctx, widened)
-	if s.snapshot.at == 0 && !core.Covers(read, widened) {
-		// the user may lack permission for the widened span, so verify only what was read
-		s.snapshot = s.c.verifySnapshot(ctx, read)
-	}
-	return s.snapshot.at != 0
-}
-
 // reserve blocks until all spans are reserved. If a node rejects a request, reserve releases all
 // reservations.
-func (s *retryState) reserve(
-	ctx context.Context, rest []kv.Check, flags uint8,
-) (granted bool, err error) {
+func (s *retryState) reserve(ctx context.Context, rest []kv.Check) (granted bool, err error) {
 	s.ticket = s.c.ticket()
 	for len(rest) > 0 {
 		s.reserved = append(s.reserved, rest[0].Key)
 		began := s.c.env.Now()
 		r, cause := s.c.env.Do(ctx, &kv.Request{
-			Verb: kv.VerbReserve, Key: rest[0].Key, Checks: rest, Ticket: s.ticket, Flags: flags,
+			Verb: kv.VerbReserve, Key: rest[0].Key, Checks: rest, Ticket: s.ticket,
 			Value: s.modes(rest),
 			Limit: 2 * kv.TTLLimit(s.ran), // how long to keep the reservation
 		})

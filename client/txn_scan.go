@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"iter"
 	"slices"
 
@@ -32,21 +33,72 @@ func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, 
 		}
 		m := mergedScan{tx: tx, own: own, limit: s.limit, reverse: s.flags&kv.FlagReverse != 0}
 		m.keysOnly = s.flags&kv.FlagKeysOnly != 0
-		if s.limit > 0 {
-			s.limit += len(own) // the transaction's own deletions may hide up to this many rows
-		}
 		check := kv.Check{Key: lo, End: hi}
 		// Record the whole span first, because the function may return before this loop does.
 		noted := -1
 		if r.checked {
 			noted = tx.noteSpan(check)
 		}
-		r.prepare(s.lo)
-		m.run(&s, yield)
-		if m.left {
-			tx.narrowSpan(noted, m.seen(check))
+		from := r.skipDeleted(&s)
+		if s.limit == 0 {
+			s.small = tx.c.firstPageBytes()
 		}
+		m.run(r, &s, yield)
+		if s.limit == 0 {
+			tx.c.noteScanBytes(m.bytes, m.left)
+		}
+		if m.left {
+			check = m.seen(check)
+		}
+		tx.endScan(noted, check, from, &m)
 	}
+}
+
+// A loop without a limit may stop at any row, and in a transaction it often stops at the first. The
+// first page is therefore small, and follows what the client's recent loops have consumed.
+const minFirstPage, initialFirstPage = 1 << 10, 8 << 10
+
+func (c *txnRunner) firstPageBytes() int {
+	if c.firstPage == nil {
+		return initialFirstPage
+	}
+	return cmp.Or(int(c.firstPage.Load()), initialFirstPage)
+}
+
+func (c *txnRunner) noteScanBytes(consumed int, stoppedEarly bool) {
+	size := c.firstPageBytes()
+	if stoppedEarly {
+		size /= 2
+	}
+	if c.firstPage != nil {
+		c.firstPage.Store(int32(min(max(size, 2*consumed, minFirstPage), kv.ReadAhead{}.Bytes())))
+	}
+}
+
+// scanStart identifies the scans that begin with the same stored rows.
+type scanStart struct {
+	key                         string
+	reverse, withLocks, checked bool
+}
+
+// skipDeleted removes the first keys from a scan's span, if an earlier scan has found only rows
+// there that the transaction has deleted. A loop that deletes the first row would otherwise fetch
+// all of those again each time.
+func (r Reader) skipDeleted(s *scan) scanStart {
+	from := scanStart{string(s.lo), s.flags&kv.FlagReverse != 0, s.withLocks, r.checked}
+	if from.reverse {
+		from.key = string(s.hi)
+	}
+	r.tx.mu.Lock()
+	defer r.tx.mu.Unlock()
+	switch until := r.tx.deletedUntil[from]; {
+	case until == nil:
+	case from.reverse:
+		s.hi = until
+	default:
+		s.lo = until
+	}
+	return from
 }
 
 // ownWrites returns the transaction's writes in a span, in the order of the scan.
@@ -82,13 +134,31 @@ func (tx *Tx) noteSpan(c kv.Check) int {
 	return len(tx.spans) - 1
 }
 
-// narrowSpan shrinks a recorded span to the part that was consumed.
-func (tx *Tx) narrowSpan(number int, seen kv.Check) {
+// endScan shrinks a recorded span to the part that was consumed, and keeps what the scan has shown.
+func (tx *Tx) endScan(number int, seen kv.Check, from scanStart, m *mergedScan) {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
-	if number >= 0 && !tx.ended && bytes.Compare(seen.Key, seen.End) < 0 {
+	if tx.ended {
+		return
+	}
+	if number >= 0 && bytes.Compare(seen.Key, seen.End) < 0 {
 		tx.spans[number] = seen
 	}
+	if number >= 0 && m.quiet {
+		tx.quietSpans = setEntry(tx.quietSpans, number, true)
+	}
+	if m.deletedUntil != nil {
+		tx.deletedUntil = setEntry(tx.deletedUntil, from, m.deletedUntil)
+	}
+}
+
+// setEntry sets an entry of a map that may be nil, and returns the map.
+func setEntry[K comparable, V any](m map[K]V, key K, value V) map[K]V {
+	if m == nil {
+		m = make(map[K]V)
+	}
+	m[key] = value
+	return m
 }
 
 // mergedScan merges a scan's rows with the transaction's own writes.
@@ -102,6 +172,12 @@ type mergedScan struct {
 	left     bool   // the loop ended before the end of the span
 	last     []byte // internal key of the last row
 	scratch  []byte // internal key of the current stored row
+	bytes    int    // of the stored rows so far
+	quiet    bool   // all pages were
+
+	hidden       int    // the stored rows that the transaction has deleted
+	kept         bool   // there was a stored row that it has not deleted
+	deletedUntil []byte // the position after the hidden rows that precede that one
 }
 
 // seen returns the part of a span up to the last row.
@@ -122,59 +198,94 @@ func (m *mergedScan) before(a, b []byte) bool {
 	return m.reverse && bytes.Compare(a, b) > 0 || !m.reverse && bytes.Compare(a, b) < 0
 }
 
-func (m *mergedScan) run(s *scan, yield func(KeyValue, error) bool) {
-	at, release := m.tx.acquireSnapshot()
-	s.at = at
-	for more := true; more; {
-		r, cause := s.page(m.tx.ctx, m.tx.c.env)
-		if at == 0 && r.Code == kv.CodeOK {
-			exact := m.tx.exactSnapshot(r.Timestamp, s.request(), &r)
-			if m.tx.verifyScan(s, exact) {
-				s.at = m.tx.currentSnapshot()
-				r, cause = s.page(m.tx.ctx, m.tx.c.env)
-			} else {
-				m.tx.useExact(exact)
-			}
-			at = m.tx.currentSnapshot()
+func (m *mergedScan) run(rd Reader, s *scan, yield func(KeyValue, error) bool) {
+	deletions := 0
+	for i := range m.own {
+		if m.own[i].Delete {
+			deletions++
 		}
-		release()
-		release = func() {}
+	}
+	m.quiet = true
+	for more := true; more && !m.left; {
+		// Each deletion may hide a stored row, but most are elsewhere in the span.
+		s.spare = max(s.spare, min(deletions-m.hidden, max(m.limit, scanGrowth*m.hidden)))
+		r, cause := m.page(rd, s)
 		if r.Code != kv.CodeOK {
+			m.quiet = false
 			yield(KeyValue{}, m.tx.readFailed(failure("scan", nil, &r, cause)))
 			return
 		}
-		ended := false
 		var err error
 		more, err = s.take(&r, func(row KeyValue, _ error) bool {
-			ended = !m.row(row, yield)
-			return !ended
+			hidden := m.hidden
+			if m.left = !m.row(row, yield); m.hidden > hidden && s.limit > 0 {
+				s.limit++
+			}
+			return !m.left
 		})
 		if err != nil {
 			yield(KeyValue{}, err)
 			return
 		}
-		if ended {
-			m.left = true
-			return
-		}
 	}
-	m.left = !m.rest(yield)
+	m.left = m.left || !m.rest(yield)
+}
+
+// page fetches the next page, which may be the transaction's first read.
+//
+// A first scan without a limit is strictly serializable, so that a function which reads nothing
+// else runs once. That may delay writers, which is not worthwhile for a transaction that writes.
+func (m *mergedScan) page(rd Reader, s *scan) (kv.Response, error) {
+	tx := m.tx
+	at, release := tx.acquireSnapshot()
+	defer release()
+	s.at, s.stamps = at, rd.stampsFor(at)
+	if at == 0 {
+		tx.mu.Lock()
+		writes := tx.reserved || tx.writes.Len() > 0
+		s.ahead.Unchecked = s.limit > 0 || !rd.checked || tx.view || writes
+		tx.mu.Unlock()
+	}
+	r, cause := s.page(tx.ctx, tx.c.env)
+	if at == 0 && r.Code == kv.CodeOK {
+		tx.adopt(r.Timestamp, s.request(), &r)
+		r.Quiet = r.Quiet || r.Exactness() != 0
+	}
+	m.quiet = m.quiet && r.Quiet
+	return r, cause
 }
 
 // row yields the buffered writes that precede a stored row, and then the row, unless the
 // transaction has overwritten it. It returns false if the loop has ended.
 func (m *mergedScan) row(row KeyValue, yield func(KeyValue, error) bool) bool {
 	k := kv.UserKey(m.scratch[:0], row.Key)
-	m.scratch = k
+	m.scratch, m.bytes = k, m.bytes+len(k)+len(row.Value)
 	for len(m.own) > 0 && m.before(m.own[0].Key, k) {
 		if !m.next(Result{}, yield) {
 			return false
 		}
 	}
-	if len(m.own) > 0 && bytes.Equal(m.own[0].Key, k) {
+	written := len(m.own) > 0 && bytes.Equal(m.own[0].Key, k)
+	if written && m.own[0].Delete {
+		m.hide(m.own[0].Key)
+	} else {
+		m.kept = true
+	}
+	if written {
 		return m.next(Result{Value: append([]byte{}, row.Value...), Expires: row.Expires}, yield)
 	}
 	return m.give(k, row, yield)
+}
+
+// hide notes a stored row that the transaction has deleted.
+func (m *mergedScan) hide(k []byte) {
+	switch m.hidden++; {
+	case m.kept:
+	case m.reverse:
+		m.deletedUntil = k
+	default:
+		m.deletedUntil = append(slices.Clip(k), 0)
+	}
 }
 
 // next yields the next buffered write, unless it is a deletion. stored is what it replaces.

@@ -52,6 +52,7 @@ func (tx *Tx) Sequence(key []byte, n int64) (last int64, err error) {
 func (tx *Tx) touched(k []byte) bool {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+	tx.indexBatches()
 	if _, written := tx.writes.Get(string(k)); written || tx.reads[string(k)] != nil || tx.ended {
 		return true
 	}

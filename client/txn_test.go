@@ -199,7 +199,6 @@ func TestReadsWithoutARetrySeeFinishedWrites(t *testing.T) {
 	put(reader)
 	want := put(writer)
 	explicit := reader.Begin(ctx)
-	explicit.Lag()
 	got, err := explicit.GetAll(a, b)
 	explicit.Put(b, nil)
 	if err := errors.Join(err, explicit.Commit()); err != nil || got[0].Version != want {
@@ -207,7 +206,6 @@ func TestReadsWithoutARetrySeeFinishedWrites(t *testing.T) {
 	}
 	want = put(writer)
 	err = reader.Txn(ctx, func(tx *client.Tx) (err error) {
-		tx.Lag()
 		got, err = tx.NoConflict().GetAll(a, b)
 		return err
 	})

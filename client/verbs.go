@@ -26,16 +26,23 @@ type Result struct {
 
 // internalKey validates a user key and returns it as a newly allocated internal key.
 func internalKey(verb string, key []byte) ([]byte, error) {
+	if err := checkKey(verb, key); err != nil {
+		return nil, err
+	}
+	return kv.UserKey(make([]byte, 0, len(key)+1), key), nil
+}
+
+func checkKey(verb string, key []byte) error {
 	if len(key) == 0 {
-		return nil, &Error{Verb: verb, Key: key, Kind: ErrInvalid, Detail: "the key is empty"}
+		return &Error{Verb: verb, Key: key, Kind: ErrInvalid, Detail: "the key is empty"}
 	}
 	if len(key) > MaxKeyBytes {
-		return nil, &Error{
+		return &Error{
 			Verb: verb, Key: key, Kind: ErrTooLarge,
 			Detail: fmt.Sprintf("the key has %d bytes, the limit is %d", len(key), MaxKeyBytes),
 		}
 	}
-	return kv.UserKey(make([]byte, 0, len(key)+1), key), nil
+	return nil
 }
 
 // fits returns an error if a request does not fit into a frame. Nodes enforce a lower, configurable

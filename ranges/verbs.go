@@ -41,6 +41,9 @@ func newVerbs() []verb {
 	verbs[kv.VerbNodeTimestamp] = verb{check: checkSpan, onNode: (*Table).submitNodeTimestamp}
 	verbs[kv.VerbNodeRead] = verb{check: checkNodeRead, onNode: (*Table).submitNodeRead}
 	verbs[kv.VerbCollectClocks] = verb{check: checkNothing, onNode: (*Table).submitCollectClocks}
+	verbs[kv.VerbChooseSnapshot] = verb{
+		check: checkChooseSnapshot, onNode: (*Table).submitChooseSnapshot,
+	}
 	verbs[kv.VerbPut] = verb{
 		check: checkPut, submit: (*Replica).submitPut, frees: never,
 		fill: func(w *write, req *kv.Request) {

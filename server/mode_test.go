@@ -66,6 +66,7 @@ func TestEveryVerbHasARuleForEachMode(t *testing.T) {
 		kv.VerbReadTimestamp:  {never, kv.Request{}},
 		kv.VerbNodeTimestamp:  {never, kv.Request{End: end}},
 		kv.VerbCollectClocks:  {never, kv.Request{}},
+		kv.VerbChooseSnapshot: {never, kv.Request{Checks: []kv.Check{{Key: key}}}},
 		kv.VerbNodeRead:       {never, kv.Request{Timestamp: now, Checks: []kv.Check{{Key: key}}}},
 		kv.VerbExport:         {never, kv.Request{End: end}},
 		kv.VerbMode:           {never, kv.Request{End: end}},

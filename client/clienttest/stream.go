@@ -90,6 +90,7 @@ func (st *stream) handshake() error {
 	}
 	hello, err := proto.Marshal(&metapb.Hello{
 		ProtocolMin: 1, ProtocolMax: 1, ClusterId: ClusterID, NodeId: uint64(n.id), Life: 1,
+		ClusterVersion: uint64(version.Newest),
 	})
 	if err != nil {
 		return err
@@ -181,6 +182,7 @@ func (st *stream) send(f *kv.Frame) error {
 	for _, r := range s.mu.cluster.Ranges {
 		f.Stamp = max(f.Stamp, r.Clock)
 	}
+	f.Stamp = s.mu.cluster.Stamp(st.node.id, f.Stamp)
 	s.mu.Unlock()
 	st.mu.Lock()
 	defer st.mu.Unlock()

@@ -17,6 +17,12 @@ import (
 // whole span, and the call for the next page must pass its Timestamp and Ahead. A call with
 // Timestamp 0 begins a scan, and its Limit applies to the whole scan; pass 0 for no limit or for
 // one above kv.MaxScanLimit. A range deletion processes all its pages and responds once.
+//
+// A kv.VerbNodeRead call gets any keys, and its response has a row for each; that of a missing key
+// has no Version. Without a Timestamp the call is strictly serializable, like a scan (snapshot.go).
+// With Ahead.Unchecked it runs only one round, and the response says whether that was Quiet. With
+// kv.FlagKeysOnly it only returns a snapshot that is current for the keys and spans in Checks, and
+// with an Age too it holds them at once.
 type Call struct {
 	Request  kv.Request    // ID and Identity are filled in by the core
 	Deadline time.Duration // monotonic time; 0 for no deadline
@@ -42,6 +48,12 @@ type Call struct {
 	forWatch bool
 	// checkOnly marks a range deletion that is one page, with its whole span; see checkPermission.
 	checkOnly bool
+	// lookupOnly makes the call end as soon as the range of its key is cached.
+	lookupOnly  bool
+	freshLookup bool // its lookups bypass the nodes' caches
+	// part marks a call of a snapshot. If node is set too, only that node gets one attempt.
+	part bool
+	node ids.NodeID
 }
 
 // LastRetryBefore returns the LastRetry for a call that starts now and is cancelled at end. It
@@ -60,6 +72,10 @@ type operation struct {
 	// unanswered is set at the end if an attempt other than the last may have taken effect, or may
 	// still do so.
 	unanswered bool
+
+	snapshot  *snapshot // set while the call runs rounds
+	changed   bool      // a response to a read at the call's timestamp was not quiet
+	unstamped bool      // an attempt had no stamp for its node; see addStamp
 
 	// The remaining fields are for span operations; see span.go.
 	start, end []byte
@@ -93,6 +109,10 @@ func (c *Core) begin(now time.Duration, call *Call) {
 		op.sequence = c.nextSequence
 	}
 	c.initSub(&op.page, op, r)
+	op.page.node = call.node
+	if r.Stamps != nil && r.Timestamp == 0 && r.Verb != kv.VerbNodeRead {
+		c.saveStamps(r.Stamps)
+	}
 	switch {
 	case r.Verb == kv.VerbCollectClocks:
 		c.beginCollect(now, op)
@@ -100,8 +120,10 @@ func (c *Core) begin(now time.Duration, call *Call) {
 		c.end(op, &kv.Response{Timestamp: op.fixed})
 	case r.Verb == kv.VerbDeleteRange && op.fixed != 0 && !call.checkOnly:
 		c.beginDeletion(now, op)
+	case r.Verb == kv.VerbNodeRead && call.node == 0:
+		c.beginRead(op)
 	case c.startsEmpty(op, r):
-		c.collect(now, op)
+		c.beginScan(now, op)
 	default:
 		c.dispatch(now, &op.page)
 	}
@@ -117,6 +139,9 @@ func (c *Core) end(op *operation, r *kv.Response) {
 	c.dropPending(op)
 	if op.deletion != nil {
 		op.deletion.stop(c)
+	}
+	if op.snapshot != nil {
+		op.snapshot.stop()
 	}
 	c.finished = append(c.finished, finishedCall{op.call, r})
 }
@@ -158,6 +183,9 @@ func (c *Core) giveUp(op *operation) {
 
 // lastProblem describes why the operation has not completed, for error messages.
 func (op *operation) lastProblem() string {
+	if op.snapshot != nil {
+		return op.snapshot.lastProblem()
+	}
 	if d := op.deletion; d != nil && d.listing != nil {
 		return d.listing.op.lastProblem()
 	}
@@ -195,5 +223,7 @@ func (l *subrequest) lastProblem() string {
 	if l.state == subLookup {
 		return "the range lookup timed out"
 	}
-	return "no response before the deadline"
+	return noResponse
 }
+
+const noResponse = "no response before the deadline"

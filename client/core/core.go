@@ -6,6 +6,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -77,6 +78,8 @@ type Core struct {
 
 	exceedsQuotas bool
 	assumedRTT    time.Duration // see AssumeRoundTrip
+	nodeRTT       time.Duration // see SetNodeRoundTrip
+	version       version.Cluster
 
 	now        time.Duration // time of the current step
 	cache      rangeCache
@@ -95,6 +98,7 @@ type Core struct {
 	stampAt     time.Duration // when stamp was last received
 	stampLasts  time.Duration // how long a stamp is usable as a floor; 0 means StampMaxAge
 	stampRoseAt time.Duration // when stamp last increased
+	stamps      kv.Stamps     // the highest from each node
 
 	stageAfter time.Duration // no commit is staged before this; see noteStaging
 	hot        hotKeys
@@ -109,6 +113,8 @@ type Core struct {
 
 	finished   []finishedCall
 	delivering bool
+	nested     bool    // a step is starting a commit, and will call finish itself
+	spareCalls []*Call // see snapshot.newPart
 }
 
 // Attempts returns the number of requests that await a node's response.
@@ -170,6 +176,7 @@ func (c *Core) Response(now time.Duration, from ids.NodeID, r *kv.Response) {
 	c.now = now
 	k := c.link(from)
 	missed := k.alive(now)
+	c.SetClusterVersion(version.Cluster(r.ClusterVersion))
 	if k.ping != 0 && k.ping == r.ID {
 		c.ponged(now, k)
 	} else if l := c.attempts[r.ID]; l != nil {
@@ -183,8 +190,8 @@ func (c *Core) Response(now time.Duration, from ids.NodeID, r *kv.Response) {
 	c.finish(now)
 }
 
-// Stamp records a node's clock stamp. Drivers call it for every frame, before they pass on the
-// frame's responses.
+// Stamp records a node's clock stamp. Drivers call it or NodeStamp for every frame, before they
+// pass on the frame's responses.
 func (c *Core) Stamp(now time.Duration, ts hlc.Timestamp) {
 	if ts > c.stamp {
 		c.stampRoseAt = now
@@ -247,6 +254,9 @@ func (c *Core) Next() time.Duration {
 // finish completes a step. It resumes subrequests that were waiting for window capacity or whose
 // range was evicted from the cache, and delivers responses.
 func (c *Core) finish(now time.Duration) {
+	if c.nested {
+		return
+	}
 	for len(c.cache.orphans) > 0 || len(c.admittable) > 0 {
 		if len(c.admittable) > 0 {
 			k := c.admittable[0]

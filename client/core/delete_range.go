@@ -181,7 +181,7 @@ func (c *Core) batchListed(op *operation, r *kv.Response, until []byte) {
 
 // commitBatch deletes the listed keys, and then sends the pages up to until.
 func (c *Core) commitBatch(op *operation, listed *kv.Response, until []byte) {
-	t := &Commit{Since: listed.Timestamp, Chosen: true, Deadline: op.call.Deadline}
+	t := &Commit{Since: listed.Timestamp, Deadline: op.call.Deadline}
 	for _, row := range listed.Rows {
 		if row.Version <= op.fixed && !row.Marks.OfLock() {
 			t.Writes = append(t.Writes, kv.Op{

@@ -9,9 +9,12 @@
 //	                      └── response.go ◄── Response, Lost, Tick
 //
 // A Call is one client operation. It consists of one subrequest (a request to one range), or of
-// several for scans and range deletions: one per range or node to choose the timestamp (span.go),
-// then one per range of a page (scan.go, delete_range.go). A subrequest is sent in one or more
-// attempts, and all attempts of a write carry the same write ID.
+// several for scans and range deletions: one per range of a page (scan.go, delete_range.go), and
+// for a deletion first one per range or node to choose the timestamp (span.go). A subrequest is
+// sent in one or more attempts, and all attempts of a write carry the same write ID.
+//
+// A read of several keys, and the first page of a scan, establish a strictly serializable snapshot
+// in rounds, which consist of further calls (snapshot.go).
 //
 // After a leader fails, the client finds its successor within a round trip of the election. It
 // detects a dead node immediately if the stream breaks, and within 200 ms if the node goes silent
@@ -35,8 +38,8 @@
 //  3. A write fails with a code other than UnknownOutcome only if none of its attempts can still be
 //     applied: each was never sent, was rejected, or can no longer succeed (isFinal in held.go).
 //  4. An older descriptor never replaces a newer one in the cache.
-//  5. All rows of a scan are read at one timestamp, which is at or above that of every write
-//     acknowledged before the scan began (span.go has the proof).
+//  5. All rows of a scan are read at one timestamp, whose state was current during the first call
+//     (snapshot.go). An unchecked scan has at least every write that was acknowledged (span.go).
 //  6. Every gate has a probe, which has an attempt in flight or a finite backoff, so the
 //     subrequests waiting at a gate eventually continue.
 //  7. A suspect node has a ping outstanding, so suspicion always ends, either with the response or
@@ -59,7 +62,8 @@
 //     (cancelled.go).
 //   - Changes buffered by a watch: watchWindow, plus minSegmentWindow per range. Progress polls in
 //     flight to a node: one.
-//   - Concurrent requests of a call that spans ranges: spanWindow.
+//   - Concurrent requests of a call that spans ranges: spanWindow. A round's holds, and its keys
+//     that no node read serves, are sent at once.
 //   - A scan's page: one node's page, plus twice maxAheadBytes.
 //   - Keys that a range deletion deletes in one transaction: maxBatchKeys.
 //   - The number of calls is up to the callers.
@@ -95,7 +99,9 @@
 //   - String keys: they would be copied twice.
 //   - A cache keyed by range ID: a split would need two lookups.
 //   - Retries in the transport, which knows nothing of write IDs.
-//   - A coordinator for scans: the leaders' timestamps suffice, and need no bound on clock offsets.
+//   - A coordinator for scans: the leaders' stamps suffice, and need no bound on clock offsets.
+//   - A fence that withholds the responses to writes, in place of a hold: it would have to wait for
+//     locks, and would then deadlock.
 //   - Reading ahead between a scan's calls: nodes could not charge the rows to their caller's
 //     memory, and every caller would have to close its scan.
 //   - A timer per call: one timer for the earliest alarm suffices (alarm.go).

@@ -45,7 +45,7 @@ func (c *Core) lookup(now time.Duration, l *subrequest) {
 	}
 	// After any failure, the node's cache may be what has misled this subrequest. But if
 	// no fresh route could be found, a cached one is better than none.
-	fresh := stale != nil || l.hops+l.pauses > 0 && !l.lookupFailed
+	fresh := stale != nil || (l.hops+l.pauses > 0 || l.op.call.freshLookup) && !l.lookupFailed
 	l.hops++
 	c.startLookup(l, stale, fresh).waiters.push(l)
 }

@@ -98,7 +98,9 @@ func TestRangesThatNoNodeCoversAreAskedThemselves(t *testing.T) {
 			ahead := w.cluster.Holder(key(last)) // led by node 2
 			ahead.Clock = hlc.New(ahead.Clock.Wall()+1000, 0)
 			trouble(w)
-			if r := u.wait(scanAll(), 0); r.Code != kv.CodeOK || r.Timestamp != ahead.Clock {
+			scan := scanAll()
+			scan.Ahead.Unchecked = true
+			if r := u.wait(scan, 0); r.Code != kv.CodeOK || r.Timestamp != ahead.Clock {
 				t.Errorf("got %v at %v, want the snapshot %v", r.Code, r.Timestamp, ahead.Clock)
 			}
 		})

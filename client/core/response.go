@@ -31,6 +31,8 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 	case a.ping && current:
 		c.again(now, l)
 	case a.ping:
+	case l.op.call.node != 0:
+		c.end(l.op, r)
 	case l.node != 0:
 		c.nodeAnswered(now, l, r)
 	default:
@@ -230,6 +232,9 @@ func (c *Core) complete(now time.Duration, l *subrequest, a attempt, r *kv.Respo
 	if !isFinal(l, r) {
 		c.hold(now, l, r)
 		return
+	}
+	if r.Code == kv.CodeOK && !r.Quiet && op.fixed != 0 {
+		op.changed = true
 	}
 	if op.exports() {
 		c.noteExportEnd(a, r)

@@ -66,7 +66,7 @@ func (c *Core) scanned(now time.Duration, l *subrequest, a attempt, r *kv.Respon
 			c.noteScan(a.key, a.end, len(r.Rows) > 0)
 			l.req.Ahead.Ranges = max(l.req.Ahead.Ranges, 1)
 		}
-		c.collect(now, op)
+		c.beginScan(now, op)
 		return
 	}
 	op.advance(l.reached(a, r))
@@ -101,7 +101,9 @@ func (c *Core) endPage(op *operation, r *kv.Response) {
 		r.ResumeKey, _ = op.bounds()
 	}
 	if op.fixed != 0 {
-		r.Timestamp = op.fixed
+		r.Timestamp, r.Quiet = op.fixed, !op.changed
+	} else if c.validatesPage(op, r) {
+		return
 	}
 	c.end(op, r)
 }

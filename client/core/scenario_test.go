@@ -209,11 +209,11 @@ func TestLimitedScanQueriesOnlyTheFirstRange(t *testing.T) {
 	if out := u.wait(within, 0); len(out.Rows) != 4 || u.sends != 1 {
 		t.Errorf("%d rows, %d requests; want 4 and 1", len(out.Rows), u.sends)
 	}
-	// A scan beyond the first range must collect timestamps from all of them.
+	// A scan beyond the first range reads that again with the next one, and checks no others.
 	beyond := scanAll()
 	beyond.Limit = 5
 	out := u.wait(beyond, 0)
-	if !out.More || out.Timestamp == 0 || u.sends < 1+1+len(w.cluster.Ranges)+1 {
+	if !out.More || out.Timestamp == 0 || len(out.Rows) != 5 || u.sends != 1+1+2 {
 		t.Errorf("%+v after %d requests", out, u.sends)
 	}
 }

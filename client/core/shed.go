@@ -61,7 +61,8 @@ func (c *Core) shedLost(now time.Duration, l *subrequest) {
 	}
 	for _, f := range append(waiting, l) {
 		call := f.op.call
-		if sheddable(call.Request.Verb) && !call.forWatch && !f.op.ended && !f.readsAhead() {
+		mayShed := sheddable(call.Request.Verb) && !call.forWatch || call.part
+		if mayShed && !f.op.ended && !f.readsAhead() {
 			c.giveUp(f.op)
 		}
 	}

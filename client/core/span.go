@@ -8,7 +8,10 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// Consistent scans across ranges.
+// Snapshots that delay no writer.
+//
+// They serve range deletions, scans that a transaction validates, and scans of very many ranges.
+// Other scans are strictly serializable (snapshot.go), and read their later pages as in (2).
 //
 // The core requests a timestamp from the leader of every range in the span, and reads all pages at
 // the maximum, T. The rows then form one snapshot that includes every write acknowledged before the
@@ -79,7 +82,7 @@ func (c *Core) clip(now time.Duration, l *subrequest, e *entry) bool {
 			c.readRound(now, op)
 			return false
 		case clipped && l.req.Limit == 0:
-			c.collect(now, op)
+			c.beginScan(now, op)
 			return false
 		}
 	case kv.VerbExport:
@@ -198,7 +201,7 @@ func (c *Core) allCovered(now time.Duration, op *operation) {
 		op.start = until
 		c.deleteMore(now, op, true)
 	default:
-		c.end(op, &kv.Response{})
+		c.end(op, &kv.Response{Quiet: !op.changed})
 	}
 }
 

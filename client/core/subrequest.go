@@ -55,7 +55,7 @@ type subrequest struct {
 	avoid  ids.NodeID // the node that failed last
 	last   string     // the last problem, for error messages
 
-	node ids.NodeID // kv.VerbNodeTimestamp: the node that it is for
+	node ids.NodeID // if not 0, the only node that may get it
 
 	want    []byte // concurrent requests: where the requested span ends, in the order of the scan
 	probe   bool   // coverMore: the span may cover several ranges
@@ -171,7 +171,10 @@ func (c *Core) drop(l *subrequest) {
 // dispatch sends a subrequest to the presumed leader of its range. If the leader is unknown, it
 // waits at the range's gate. If the range is unknown, it waits for a lookup.
 func (c *Core) dispatch(now time.Duration, l *subrequest) {
-	if l.node != 0 {
+	if l.node != 0 && l.op.call.node != 0 {
+		c.sendOnce(now, l)
+		return
+	} else if l.node != 0 {
 		c.askNode(now, l)
 		return
 	}
@@ -181,6 +184,10 @@ func (c *Core) dispatch(now time.Duration, l *subrequest) {
 			c.cache.orphan(e) // requests waiting at its gate must also repeat the lookup
 		}
 		c.lookup(now, l)
+		return
+	}
+	if l.op.call.lookupOnly {
+		c.end(l.op, &kv.Response{})
 		return
 	}
 	if l.followerRead() && c.sendNear(now, l, e) {
@@ -220,6 +227,15 @@ func (c *Core) dispatch(now time.Duration, l *subrequest) {
 		Client: c.cfg.Client, Sequence: l.op.sequence, Floor: max(c.stamp, l.req.Identity.Floor),
 	}
 	c.send(now, l, n, false)
+}
+
+// sendOnce is dispatch for a call to one node.
+func (c *Core) sendOnce(now time.Duration, l *subrequest) {
+	if l.sent || !c.healthy(now, l.node) {
+		c.end(l.op, &kv.Response{Code: kv.CodeUnavailable})
+		return
+	}
+	c.send(now, l, l.node, false)
 }
 
 // renew makes dispatch assign a new write ID with a fresh floor. The caller must ensure that no
@@ -292,6 +308,9 @@ func (c *Core) send(now time.Duration, l *subrequest, n ids.NodeID, ping bool) {
 	}
 	l.req.ID, l.sent = c.nextID, true
 	l.req.Epoch = cmp.Or(l.req.Epoch, c.epoch)
+	if l.req.Stamps != nil && l.req.Timestamp != 0 {
+		c.addStamp(l, n)
+	}
 	c.effects.Send(n, &l.req)
 }
 

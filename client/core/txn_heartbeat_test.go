@@ -97,24 +97,3 @@ func TestAnAbortIsNotReportedAsAConflict(t *testing.T) {
 		t.Errorf("results %+v, timed out %v, contended %q", s.done, m.TimedOut, m.Contended)
 	}
 }
-
-// With only one verification round, a leader whose clock is behind could add a version below the
-// snapshot after another leader has acknowledged one above it.
-func TestASnapshotIsVerifiedInTwoRounds(t *testing.T) {
-	t.Parallel()
-	s := newWindowScenario(t)
-	s.core.Commit(s.now, &Commit{
-		Since: 400, Reads: []kv.Check{{Key: key("a")}, {Key: key("z")}}, Verify: true,
-		Done: func(r *kv.Response) { s.done = append(s.done, r) },
-	})
-	s.answer(0, kv.Response{})
-	if len(s.sent) != 1 {
-		t.Fatalf("%d requests are in flight before the first round has ended", len(s.sent))
-	}
-	s.answer(0, kv.Response{})
-	s.answer(0, kv.Response{})
-	s.answer(0, kv.Response{Code: kv.CodeConflict})
-	if len(s.done) != 1 || s.done[0].Code != kv.CodeConflict {
-		t.Errorf("results %+v", s.done)
-	}
-}

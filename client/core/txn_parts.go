@@ -31,12 +31,7 @@ func (m *commit) route(key []byte) *entry {
 
 // distrust handles a node's report that ops[from:to] spans several ranges. If a single cached
 // range contains all those keys, it is marked as suspect.
-func (m *commit) distrust(from, to int) {
-	e := m.route(m.ops[from].Key)
-	if e != nil && e.holdsKey(m.ops[to-1].Key) {
-		e.suspect = true
-	}
-}
+func (m *commit) distrust(from, to int) { m.core.distrust(m.ops[from].Key, m.ops[to-1].Key) }
 
 // fitsOneRange reports whether the transaction appears to fit into one range and one request.
 func (m *commit) fitsOneRange() bool {

@@ -12,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client/internal/model"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -132,6 +133,7 @@ func (w *world) newUser(id uint64) *user {
 	u := &user{w: w, to: make(map[ids.NodeID]int), epoch: make(map[ids.NodeID]int)}
 	w.users = append(w.users, u)
 	u.core = New(Config{Client: id, Random: w.rng.Uint64}, u)
+	u.core.SetClusterVersion(version.Newest)
 	return u
 }
 
@@ -194,7 +196,7 @@ func (u *user) served(n ids.NodeID, epoch int, r *kv.Request) {
 		return // the node crashed before handling the request
 	}
 	answer := w.handle(n, r)
-	stamp := w.cluster.Ranges[0].Clock
+	stamp := w.cluster.Stamp(n, 1)
 	if w.faults && w.rng.IntN(15) == 0 {
 		return
 	}
@@ -203,7 +205,7 @@ func (u *user) served(n ids.NodeID, epoch int, r *kv.Request) {
 			return
 		}
 		u.do(func(now time.Duration) {
-			u.core.Stamp(now, stamp)
+			u.core.NodeStamp(now, n, stamp)
 			u.core.Response(now, n, answer)
 		})
 	})

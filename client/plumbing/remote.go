@@ -20,9 +20,10 @@ type RemoteTxn struct {
 // Retry is what one attempt of a remote transaction passes on to the next.
 type Retry struct {
 	Conflicts, Timeouts int
+	Age                 hlc.Timestamp // see core.Commit.Age
 	Ticket              uint64
 	Reserved            [][]byte // one key from each range in which the ticket has a reservation
-	// Snapshot, if not 0, was verified for the sorted spans of Current. There is then no ticket.
+	// Snapshot, if not 0, is current for the sorted spans of Current. There is then no ticket.
 	Snapshot hlc.Timestamp
 	Current  []kv.Check
 }

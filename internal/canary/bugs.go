@@ -309,5 +309,5 @@ func Bugs() []Bug {
 		TxnStagedReleased, TxnStagesPieces, TxnResolvesListed, TxnAddsToStale,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
 	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs(), scanBugs(), ModeBugs(), SiteBugs(),
-		DormancyBugs(), ViewBugs(), ReadBugs())...)
+		DormancyBugs(), ViewBugs(), ReadBugs(), snapshotBugs())...)
 }

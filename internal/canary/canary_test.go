@@ -52,6 +52,7 @@ func TestEveryBugIsListedOnce(t *testing.T) {
 	files := []string{
 		"bugs.go", "backup.go", "expiry.go", "api.go", "mode.go", "site.go", "scan.go", "dormancy.go",
 		"read.go", "views.go",
+		"snapshot.go",
 	}
 	for _, file := range files {
 		_, more := declared(t, file)

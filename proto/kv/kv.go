@@ -158,6 +158,8 @@ type Request struct {
 	// Age orders holds and the writes of transactions. It is the same in all attempts.
 	Age hlc.Timestamp
 
+	// Stamps, if set, are those of the request's round, within a client. They are not sent.
+	Stamps *Stamps
 	// Memory, if set, gives the memory for the response within a node. It is not sent.
 	Memory Reserver
 	// Trace, if set, records the request's stages within a node. It is not sent.

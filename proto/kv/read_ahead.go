@@ -10,6 +10,11 @@ type ReadAhead struct {
 	// Validated is set if the caller validates whatever it reads beyond the first range, so that
 	// the timestamp of that range's leader may serve for the whole scan.
 	Validated bool
+	// Unchecked is set if the caller needs no proof that the snapshot is current, so that the read
+	// delays no writer. Validated implies it.
+	Unchecked bool
+	// Current is set in the response to a first page whose snapshot is current for the whole span.
+	Current bool
 }
 
 // firstPageBytes is small because a loop may leave a scan at any row.

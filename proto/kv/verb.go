@@ -76,8 +76,12 @@ const (
 	VerbNodeRead Verb = 26
 	// VerbCollectClocks returns a view's snapshot, or a part of it; see ClocksMode.
 	VerbCollectClocks Verb = 27
+	// VerbChooseSnapshot makes the node run rounds for a client that is too distant for a hold. The
+	// response's Timestamp was current for Checks at a moment during the request. The request's
+	// Timestamp is the age. After CodeLocked, the client may try again.
+	VerbChooseSnapshot Verb = 28
 
-	verbCount = int(VerbCollectClocks) + 1 // includes 0, which stands for unknown verbs
+	verbCount = int(VerbChooseSnapshot) + 1 // includes 0, which stands for unknown verbs
 )
 
 // Keys specifies which fields of a request hold its keys.
@@ -128,6 +132,7 @@ var verbs = [verbCount]struct {
 	VerbMode:           {name: "mode", step: true, keys: Span},
 	VerbNodeRead:       {name: "node-read", read: true, keys: KeyAndChecks},
 	VerbCollectClocks:  {name: "collect-clocks", read: true},
+	VerbChooseSnapshot: {name: "choose-snapshot", read: true, keys: KeyAndChecks},
 }
 
 // MaxRefreshChecks limits the Checks of a VerbRefresh request.

@@ -23,7 +23,7 @@ type meteredEnv struct {
 	plumbing.Env
 	claim   *membudget.Claim
 	fetched int
-	// grouping makes DoAll refuse several values that exceed maxGroupBytes together.
+	// grouping makes Do and DoAll refuse several values that exceed maxGroupBytes together.
 	grouping bool
 	// held, if set, limits the history that scans hold; see call.holdOwnSpan.
 	held kv.Check
@@ -36,7 +36,7 @@ type meteredEnv struct {
 }
 
 func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, cause error) {
-	if r.Verb != kv.VerbGet && r.Verb != kv.VerbScan {
+	if r.Verb != kv.VerbGet && r.Verb != kv.VerbScan && r.Verb != kv.VerbNodeRead {
 		return e.Env.Do(ctx, r)
 	}
 	if page, ok := e.takePrefetched(r); ok {
@@ -50,10 +50,16 @@ func (e *meteredEnv) Do(ctx context.Context, r *kv.Request) (resp kv.Response, c
 		if r.ResponseLimit = limit; bounded {
 			r.ResponseLimit = min(limit, uint32(e.maxBytes))
 		}
+		if e.grouping && len(r.Checks) > 1 {
+			r.ResponseLimit = min(limit, maxGroupBytes)
+		}
 		resp, cause = e.Env.Do(ctx, r)
 		if bounded && resp.NeededBytes() > e.maxBytes {
 			e.oversized = true
 			return nil, errOversized
+		}
+		if e.grouping && len(r.Checks) > 1 && resp.NeededBytes() > maxGroupBytes {
+			return nil, membudget.ErrTooLarge
 		}
 		return &resp, nil
 	})

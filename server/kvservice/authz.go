@@ -79,7 +79,7 @@ func (d *keyCheck) response(id uint64) *kv.Response {
 func requiredPermissions(v kv.Verb) (perms access.Permissions, known bool) {
 	switch v {
 	case kv.VerbGet, kv.VerbScan, kv.VerbReadTimestamp, kv.VerbNodeTimestamp, kv.VerbRefresh,
-		kv.VerbNodeRead:
+		kv.VerbNodeRead, kv.VerbChooseSnapshot:
 		return access.Read, true
 	case kv.VerbReserve:
 		return 0, true // checked separately in keyCheck.reserve

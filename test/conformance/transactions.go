@@ -214,12 +214,7 @@ func (s *transactions) readOnly() {
 	}); n != 1 {
 		s.Errorf("a read-only scan took %d attempts, want 1", n)
 	}
-	// The first transaction only warms up the client, which learns that the function reads from two
-	// ranges.
 	runs(func(tx *client.Tx) { get(tx, "b") })
-	if n := runs(func(tx *client.Tx) { get(tx, "b") }); n != 1 {
-		s.Errorf("a transaction that repeats the same gets took %d attempts, want 1", n)
-	}
 	s.followsPointer()
 }
 

@@ -45,6 +45,9 @@ type Range struct {
 	Frozen *kv.Response
 	// Dormant lets any node serve watches that have no change to deliver. A write clears it.
 	Dormant bool
+
+	servedBy    ids.NodeID    // the leader at the last request
+	servedSince hlc.Timestamp // the clock when that changed
 }
 
 // Cluster is the state of the model.
@@ -62,6 +65,8 @@ type Cluster struct {
 	expiring  map[string]struct{} // includes every key whose newest version has an expiry
 	locks     map[string]*lock
 	outcomes  map[txn]outcome
+	stamps    map[ids.NodeID]hlc.Timestamp // the last of each node
+	holds     []*hold
 }
 
 // New returns a cluster with one range, [UserPrefix, EndPrefix), which node 1 leads.
@@ -70,7 +75,7 @@ func New(nodes int) *Cluster {
 		Nodes: nodes, Keys: make(map[string][]Version), PageRows: 100,
 		Applied: make(map[kv.Identity]int), nextRange: 3,
 		locks: make(map[string]*lock), outcomes: make(map[txn]outcome),
-		expiring: make(map[string]struct{}),
+		expiring: make(map[string]struct{}), stamps: make(map[ids.NodeID]hlc.Timestamp),
 	}
 	d := &metapb.RangeDescriptor{
 		RangeId: 2, Start: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix}, Generation: 1,
@@ -117,7 +122,10 @@ func (c *Cluster) Split(key []byte) bool {
 	right.RangeId = c.nextRange
 	c.nextRange++
 	r.Desc = left
-	c.Ranges = append(c.Ranges, &Range{Desc: right, Leader: r.Leader, Clock: r.Clock})
+	c.Ranges = append(c.Ranges, &Range{
+		Desc: right, Leader: r.Leader, Clock: r.Clock,
+		servedBy: r.servedBy, servedSince: r.servedSince,
+	})
 	sort.Slice(c.Ranges, func(i, j int) bool {
 		return bytes.Compare(c.Ranges[i].Desc.Start, c.Ranges[j].Desc.Start) < 0
 	})
@@ -137,6 +145,8 @@ func (c *Cluster) Merge(key []byte) bool {
 	d := proto.CloneOf(left.Desc)
 	d.End, d.Generation = right.Desc.End, max(d.Generation, right.Desc.Generation)+1
 	left.Desc, left.Clock, left.Frozen = d, max(left.Clock, right.Clock), nil
+	left.servedSince = max(left.Clock, c.stamps[left.Leader]) + 1
+	left.Clock = left.servedSince
 	c.Ranges = slices.Delete(c.Ranges, i+1, i+2)
 	return true
 }
@@ -155,6 +165,8 @@ func (c *Cluster) Handle(node ids.NodeID, r *kv.Request) *kv.Response {
 		return out
 	} else if r.Verb == kv.VerbNodeTimestamp {
 		c.nodeTimestamp(node, r, out)
+	} else if r.Verb == kv.VerbNodeRead {
+		c.nodeRead(node, r, out)
 	} else if rg := c.admit(node, r, out); rg != nil {
 		c.serve(rg, r, out)
 	}
@@ -228,13 +240,14 @@ func (c *Cluster) serve(rg *Range, r *kv.Request, out *kv.Response) {
 		out.Code, out.Message = kv.CodeInvalid, "the version is in the future"
 		return
 	}
+	c.noteLeader(rg)
 	rg.Clock = max(rg.Clock, r.Timestamp, r.Identity.Floor)
 	c.expire(rg)
 	at := r.Timestamp
 	if at == 0 {
 		at = rg.Clock
 	}
-	if c.blocked(r, at, out) {
+	if c.held(r, out) || c.blocked(r, at, out) {
 		return
 	}
 	c.execute(rg, r, at, out)
@@ -254,7 +267,10 @@ func (c *Cluster) execute(rg *Range, r *kv.Request, at hlc.Timestamp, out *kv.Re
 	case kv.VerbHeartbeat:
 		c.heartbeat(r)
 	case kv.VerbQueryLock: // the model stages no locks, like a cluster that is not finalized
-	case kv.VerbReserve: // requests run one at a time, so there is no wait queue
+	case kv.VerbReserve:
+		c.reserve(rg, r, out)
+	case kv.VerbChooseSnapshot:
+		c.chooseSnapshot(r, out)
 	case kv.VerbReadTimestamp:
 		out.Timestamp = rg.Clock
 	case kv.VerbGet:
@@ -266,9 +282,10 @@ func (c *Cluster) execute(rg *Range, r *kv.Request, at hlc.Timestamp, out *kv.Re
 		if r.Flags&kv.FlagInstant != 0 {
 			out.Instant, out.Count = at, c.exact(rg, r)
 		}
+		out.Quiet = c.quiet(rg, r, kv.Check{Key: r.Key})
 	case kv.VerbScan:
 		c.scan(r, at, out)
-		out.Count = c.exact(rg, r)
+		out.Count, out.Quiet = c.exact(rg, r), c.quiet(rg, r, checkedSpan(r, out))
 	case kv.VerbExport: // only as the probe with which a backup watch finds a leader
 		out.Timestamp, out.ResumeKey = at, r.End
 		if r.Flags != kv.FlagKeysOnly || r.Limit != 1 {

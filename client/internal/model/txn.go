@@ -60,7 +60,7 @@ func (c *Cluster) blocked(r *kv.Request, at hlc.Timestamp, out *kv.Response) boo
 func touches(r *kv.Request, key string) bool {
 	switch r.Verb {
 	case kv.VerbLock, kv.VerbRefresh, kv.VerbDecide, kv.VerbResolve, kv.VerbReserve,
-		kv.VerbCommit, kv.VerbHeartbeat, kv.VerbQueryLock:
+		kv.VerbCommit, kv.VerbHeartbeat, kv.VerbQueryLock, kv.VerbChooseSnapshot:
 		return false // these verbs handle locks themselves
 	}
 	for i := range r.Ops {
@@ -217,23 +217,40 @@ func (c *Cluster) commit(rg *Range, r *kv.Request, out *kv.Response) {
 	}
 }
 
-// refresh validates none of r.Checks, so the client sends them again.
 func (c *Cluster) refresh(rg *Range, r *kv.Request, out *kv.Response) {
 	rg.Clock = max(rg.Clock, r.Timestamp, r.ExpectedVersion)
-	for k, l := range c.locks {
-		if within(r.Key, r.End, k) && l.id != txnOf(r.Identity) {
-			out.Code = kv.CodeLocked
+	out.Timestamp, out.Quiet = rg.Clock, true
+	for i, s := range append([]kv.Check{{Key: r.Key, End: r.End}}, r.Checks...) {
+		if c.Holder(s.Key) != rg || bytes.Compare(s.End, rg.Desc.End) > 0 {
+			return
+		}
+		out.Count, out.Quiet = uint32(i), c.quiet(rg, r, s) && out.Quiet
+		if c.locked(s, txnOf(r.Identity)) {
+			*out = kv.Response{Code: kv.CodeLocked, Operation: uint32(i + 1)}
+			return
+		}
+		if !c.unchanged(s, r.ExpectedVersion) {
+			*out = kv.Response{Code: kv.CodeConflict, Operation: uint32(i + 1)}
 			return
 		}
 	}
-	if !c.unchanged(kv.Check{Key: r.Key, End: r.End}, r.ExpectedVersion) {
-		out.Code = kv.CodeConflict
+}
+
+// locked reports whether a transaction other than own has a lock in a span.
+func (c *Cluster) locked(s kv.Check, own txn) bool {
+	for k, l := range c.locks {
+		if within(s.Key, s.End, k) && l.id != own {
+			return true
+		}
 	}
-	out.Timestamp = rg.Clock
+	return false
 }
 
 // unchanged reports whether no key in a span has a version above since.
 func (c *Cluster) unchanged(s kv.Check, since hlc.Timestamp) bool {
+	if all := c.Keys[string(s.Key)]; len(s.End) == 0 {
+		return len(all) == 0 || all[len(all)-1].At <= since
+	}
 	for k, all := range c.Keys {
 		if within(s.Key, s.End, k) && all[len(all)-1].At > since {
 			return false

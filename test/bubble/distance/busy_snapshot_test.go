@@ -8,15 +8,11 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
-	"github.com/flotilla-kv/flotilla/client/core"
-	"github.com/flotilla-kv/flotilla/client/plumbing"
-	"github.com/flotilla-kv/flotilla/internal/friend"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/bubble"
 )
 
-// Transactions that conflict reserve their keys in order. A reader that reserves the same ranges all at
-// once deadlocks with them, until its reservations expire.
+// Transactions that conflict reserve their keys in order. A reader holds the same ranges all at once,
+// which must not deadlock with them.
 func TestANearbyReaderDoesNotDeadlockWithTransactions(t *testing.T) {
 	bubble.Run(t, func(t *testing.T, w *bubble.World) {
 		c := newCluster(t, w, near)
@@ -66,87 +62,6 @@ func TestANearbyReaderDoesNotDeadlockWithTransactions(t *testing.T) {
 		}
 		if n := stalled.Load(); n > 0 {
 			t.Errorf("%d transfers took over 250 ms", n)
-		}
-	})
-}
-
-// busyEnv fails every validation of reads until a time, as if their keys were being written.
-type busyEnv struct {
-	plumbing.Env
-	until    time.Time
-	reserved int // ranges, with reservations that are not brief
-}
-
-func (e *busyEnv) Commit(ctx context.Context, commit *core.Commit) (kv.Response, error) {
-	r, err := e.Env.Commit(ctx, commit)
-	if time.Now().Before(e.until) {
-		return kv.Response{Code: kv.CodeConflict}, nil
-	}
-	return r, err
-}
-
-func (e *busyEnv) Do(ctx context.Context, r *kv.Request) (kv.Response, error) {
-	if r.Verb == kv.VerbReserve && r.Flags&kv.FlagBrief == 0 {
-		e.reserved++
-	}
-	return e.Env.Do(ctx, r)
-}
-
-// Reserving distant ranges one at a time takes longer than further verifications, and blocks writers.
-func TestAReaderOfDistantRangesKeepsVerifying(t *testing.T) {
-	bubble.Run(t, func(t *testing.T, w *bubble.World) {
-		c := newCluster(t, w, regions)
-		prefix, keys := c.wide(100)
-		env := &busyEnv{Env: friend.Of(c.db).Env(), until: time.Now().Add(kv.MaxTurn + 20*roundTrip)}
-		runner := friend.Static[client.Client]().NewTxnRunner(env, ^kv.TicketClient+1)
-		var rows int
-		c.must(runner.Txn(c.ctx, func(tx *client.Tx) error {
-			rows = 0
-			for _, err := range tx.Scan([]byte(prefix), client.PrefixEnd([]byte(prefix))) {
-				if rows++; err != nil {
-					return err
-				}
-			}
-			return nil
-		}))
-		c.equal("the number of rows", rows, len(keys))
-		c.equal("the number of ranges that were reserved", env.reserved, 0)
-	})
-}
-
-// stalledEnv never answers a verification, as if one of its ranges had no quorum.
-type stalledEnv struct {
-	plumbing.Env
-	stalled int
-}
-
-func (e *stalledEnv) Commit(ctx context.Context, commit *core.Commit) (kv.Response, error) {
-	if !commit.Verify {
-		return e.Env.Commit(ctx, commit)
-	}
-	e.stalled++
-	<-ctx.Done()
-	return kv.Response{Code: kv.CodeUnavailable}, ctx.Err()
-}
-
-// A wait that grew with the ranges would use up the timeout of a scan that stops before that range.
-func TestAReaderOfDistantRangesGivesUpOnAnUnavailableOne(t *testing.T) {
-	bubble.Run(t, func(t *testing.T, w *bubble.World) {
-		c := newCluster(t, w, regions)
-		prefix, _ := c.wide(100)
-		env := &stalledEnv{Env: friend.Of(c.db).Env()}
-		runner := friend.Static[client.Client]().NewTxnRunner(env, ^kv.TicketClient+1)
-		start, end := []byte(prefix), []byte(prefix+"0060")
-		began := time.Now()
-		c.must(runner.Txn(c.ctx, func(tx *client.Tx) error {
-			for _, err := range tx.Scan(start, end) {
-				return err
-			}
-			return nil
-		}))
-		c.equal("the number of verifications", env.stalled, 1)
-		if took, limit := time.Since(began), kv.MaxTurn+15*roundTrip; took > limit {
-			t.Errorf("the scan took %v, want at most %v", took, limit)
 		}
 	})
 }

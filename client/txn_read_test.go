@@ -1,0 +1,220 @@
+package client_test
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/proto/kv"
+)
+
+// readCluster has three ranges on three nodes, and records the requests that they get.
+type readCluster struct {
+	t              testing.TB
+	reader, writer *client.Client
+
+	mu   sync.Mutex
+	sent []kv.Request
+}
+
+func newReadCluster(t *testing.T, keys ...string) *readCluster {
+	s := clienttest.Start(t, 3)
+	for i, at := range []string{"m", "y"} {
+		s.Split(at)
+		s.Transfer(at, i+2)
+	}
+	c := &readCluster{t: t, reader: open(t, s), writer: open(t, s)}
+	for _, key := range append(keys, "a", "m", "z") {
+		c.put(key, key)
+	}
+	for range 2 { // so that the reader knows all leaders, and has their stamps
+		if _, err := c.reader.GetAll(t.Context(), []byte("a"), []byte("m"), []byte("z")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.sent = append(c.sent, *r)
+		return clienttest.Serve
+	})
+	return c
+}
+
+func (c *readCluster) put(key, value string) {
+	if _, err := c.writer.Put(c.t.Context(), []byte(key), []byte(value)); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// take returns the requests with a verb since the last call.
+func (c *readCluster) take(v kv.Verb) (all []kv.Request) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, r := range c.sent {
+		if r.Verb == v {
+			all = append(all, r)
+		}
+	}
+	c.sent = nil
+	return all
+}
+
+func TestGetAll(t *testing.T) {
+	t.Parallel()
+	c := newReadCluster(t)
+	c.put("empty", "")
+	keys := [][]byte{[]byte("z"), []byte("empty"), []byte("a"), []byte("z")}
+	for i := range 3 * kv.MaxNodeReadChecks {
+		keys = append(keys, fmt.Append(nil, "missing", i))
+	}
+	got, err := c.reader.GetAll(t.Context(), keys...)
+	if err != nil || len(got) != len(keys) {
+		t.Fatalf("%d results: %v", len(got), err)
+	}
+	for i, r := range got {
+		want, exists := map[string]string{"z": "z", "a": "a", "empty": ""}[string(keys[i])]
+		if string(r.Value) != want || (r.Value != nil) != exists || (r.Version != 0) != exists {
+			t.Fatalf("%s: %+v", keys[i], r)
+		}
+	}
+	if got, err := c.reader.GetAll(t.Context()); err != nil || len(got) != 0 {
+		t.Errorf("no keys: %v, %v", got, err)
+	}
+	if _, err := c.reader.GetAll(t.Context(), keys[0], nil); !errors.Is(err, client.ErrInvalid) {
+		t.Errorf("an empty key: %v", err)
+	}
+}
+
+func TestAQuietTransactionNeedsNoRefresh(t *testing.T) {
+	t.Parallel()
+	c := newReadCluster(t)
+	getAll := func(tx *client.Tx) error { _, err := tx.GetAll([]byte("a"), []byte("z")); return err }
+	get := func(tx *client.Tx) error { _, err := tx.Get([]byte("m")); return err }
+	scan := func(tx *client.Tx) (err error) {
+		for _, scanErr := range tx.Scan([]byte("n"), nil) {
+			err = errors.Join(err, scanErr)
+		}
+		return err
+	}
+	reads := []func(*client.Tx) error{getAll, get, scan, getAll, get}
+	for i := range 3 {
+		err := c.reader.Txn(t.Context(), func(tx *client.Tx) error {
+			return errors.Join(reads[i](tx), reads[i+1](tx), reads[i+2](tx))
+		})
+		if n := len(c.take(kv.VerbRefresh)); err != nil || n > 0 {
+			t.Errorf("beginning with read %d: %d refreshes, %v", i, n, err)
+		}
+	}
+}
+
+// A quiet key was current when the transaction began, and a refreshed one is when it ends.
+func checkRefreshOfAllKeys(t *testing.T) error {
+	c := newReadCluster(t)
+	c.put("z", "new") // the reader's stamp from that node is older
+	var runs int
+	var a client.Result
+	err := c.reader.Txn(t.Context(), func(tx *client.Tx) (err error) {
+		if a, err = tx.Get([]byte("a")); err != nil {
+			return err
+		}
+		if runs++; runs == 1 {
+			c.put("a", "new")
+		}
+		_, err = tx.Get([]byte("z"))
+		return err
+	})
+	for _, r := range c.take(kv.VerbRefresh) {
+		if string(r.Key[1:]) == "a" && err == nil && string(a.Value) == "new" && runs == 2 {
+			return nil
+		}
+	}
+	return fmt.Errorf("the quiet key was not refreshed: %q after %d runs, error %w", a.Value, runs, err)
+}
+
+func TestATransactionRefreshesAllKeysOrNone(t *testing.T) {
+	t.Parallel()
+	if err := checkRefreshOfAllKeys(t); err != nil {
+		t.Error(err)
+	}
+}
+
+// Each attempt reads keys that no earlier one has read, and they change before it reads them.
+func TestAReadOnlyTransactionThatReadsNewKeysEnds(t *testing.T) {
+	t.Parallel()
+	c, runs := newReadCluster(t), 0
+	err := c.reader.Txn(t.Context(), func(tx *client.Tx) error {
+		if runs++; runs > 3 {
+			t.Fatal("the third attempt had a snapshot for whole ranges")
+		}
+		_, err := tx.Get([]byte("a"))
+		for _, prefix := range []string{"b", "n", "z"} {
+			key := fmt.Sprint(prefix, tx.Snapshot())
+			c.put(key, "")
+			_, getErr := tx.GetAll([]byte(key))
+			err = errors.Join(err, getErr)
+		}
+		return err
+	})
+	if err != nil || runs != 3 {
+		t.Errorf("%d runs: %v", runs, err)
+	}
+}
+
+func TestATransactionsScanFetchesWhatItReturns(t *testing.T) {
+	t.Parallel()
+	const n = 40
+	var keys []string
+	for i := range 2 * n {
+		keys = append(keys, fmt.Sprintf("k%03d", i))
+	}
+	for _, reverse := range []bool{false, true} {
+		c, options := newReadCluster(t, keys...), []client.ScanOption{client.WithLimit(1)}
+		if reverse {
+			options = append(options, client.Reverse())
+		}
+		err := c.reader.Txn(t.Context(), func(tx *client.Tx) error {
+			for i := range n { // it deletes the first row, and writes one that it never reaches
+				want := keys[map[bool]int{false: i, true: 2*n - 1 - i}[reverse]]
+				for row, err := range tx.Scan([]byte("k"), []byte("l"), options...) {
+					if err != nil || string(row.Key) != want {
+						return fmt.Errorf("got %q, want %q: %w", row.Key, want, err)
+					}
+					tx.Delete(row.Key)
+				}
+				tx.Put(fmt.Append(nil, keys[n-1], "/", i), nil)
+			}
+			return nil
+		})
+		rows, scans := 0, c.take(kv.VerbScan)
+		for _, r := range scans {
+			rows += int(r.Limit)
+		}
+		if err != nil || len(scans) != n || rows > 2*n {
+			t.Errorf("reverse %v: %d requests for %d rows: %v", reverse, len(scans), rows, err)
+		}
+	}
+}
+
+func TestATransactionsPagesShrinkIfItsLoopsStopEarly(t *testing.T) {
+	t.Parallel()
+	c := newReadCluster(t)
+	for range 5 {
+		err := c.reader.Txn(t.Context(), func(tx *client.Tx) error {
+			for _, err := range tx.Scan(nil, []byte("b")) {
+				return err
+			}
+			return nil
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	scans := c.take(kv.VerbScan)
+	if first, last := scans[0].PageBytes(), scans[len(scans)-1].PageBytes(); first > 8<<10 || last > 1<<10 {
+		t.Errorf("the first page has %d bytes, and the last %d", first, last)
+	}
+}
