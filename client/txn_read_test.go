@@ -1,6 +1,7 @@
 package client_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"sync"
@@ -8,6 +9,9 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/client/core"
+	"github.com/flotilla-kv/flotilla/client/plumbing"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -142,25 +146,46 @@ func TestATransactionRefreshesAllKeysOrNone(t *testing.T) {
 	}
 }
 
+// restrictedEnv denies the spans that do not lie within one of the user's prefixes.
+type restrictedEnv struct {
+	plumbing.Env
+	prefixes []kv.Check
+}
+
+func (e restrictedEnv) Do(ctx context.Context, r *kv.Request) (kv.Response, error) {
+	if !core.Covers(e.prefixes, append([]kv.Check{{Key: r.Key, End: r.End}}, r.Checks...)) {
+		return kv.Response{Code: kv.CodeDenied}, nil
+	}
+	return e.Env.Do(ctx, r)
+}
+
 // Each attempt reads keys that no earlier one has read, and they change before it reads them.
 func TestAReadOnlyTransactionThatReadsNewKeysEnds(t *testing.T) {
 	t.Parallel()
-	c, runs := newReadCluster(t), 0
-	err := c.reader.Txn(t.Context(), func(tx *client.Tx) error {
-		if runs++; runs > 3 {
-			t.Fatal("the third attempt had a snapshot for whole ranges")
+	for _, permitted := range [][]string{{""}, {"a", "b/", "n/", "z/"}} {
+		c, runs := newReadCluster(t), 0
+		env := restrictedEnv{Env: friend.Of(c.reader).Env()}
+		for _, prefix := range permitted {
+			start := kv.UserKey(nil, []byte(prefix))
+			env.prefixes = append(env.prefixes, kv.Check{Key: start, End: client.PrefixEnd(start)})
 		}
-		_, err := tx.Get([]byte("a"))
-		for _, prefix := range []string{"b", "n", "z"} {
-			key := fmt.Sprint(prefix, tx.Snapshot())
-			c.put(key, "")
-			_, getErr := tx.GetAll([]byte(key))
-			err = errors.Join(err, getErr)
+		runner := friend.Static[client.Client]().NewTxnRunner(env, 1)
+		err := runner.Txn(t.Context(), func(tx *client.Tx) error {
+			if runs++; runs > 3 {
+				t.Fatalf("with the prefixes %q, the third attempt has failed", permitted)
+			}
+			_, err := tx.Get([]byte("a"))
+			for _, prefix := range []string{"b/", "n/", "z/"} {
+				key := fmt.Sprint(prefix, runs)
+				c.put(key, "")
+				_, getErr := tx.GetAll([]byte(key))
+				err = errors.Join(err, getErr)
+			}
+			return err
+		})
+		if err != nil || runs != 3 {
+			t.Errorf("with the prefixes %q: %d runs, %v", permitted, runs, err)
 		}
-		return err
-	})
-	if err != nil || runs != 3 {
-		t.Errorf("%d runs: %v", runs, err)
 	}
 }
 

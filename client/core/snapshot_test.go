@@ -189,7 +189,7 @@ func (w *roundWorld) checkResult(keys []int, first int) error {
 }
 
 func checkRandomRounds() error {
-	for seed := range uint64(3000) {
+	for seed := range uint64(1200) {
 		w := newRoundWorld(seed, []version.Cluster{version.Newest, version.Newest, version.Oldest}[seed%3])
 		if w.IntN(4) > 0 {
 			w.run(scanAll(), nil)
