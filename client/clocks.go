@@ -37,8 +37,9 @@ func (c *txnRunner) forView(leaderChooses bool) *txnRunner {
 	if canary.On(canary.ViewSkipsClocks) {
 		return c
 	}
-	env := &viewEnv{Env: c.env, leaderChooses: leaderChooses}
-	return &txnRunner{env: env, clientID: c.clientID, cluster: c.cluster}
+	view := *c
+	view.env = &viewEnv{Env: c.env, leaderChooses: leaderChooses}
+	return &view
 }
 
 func (e *viewEnv) Do(ctx context.Context, request *kv.Request) (kv.Response, error) {

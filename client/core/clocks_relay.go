@@ -1,6 +1,7 @@
 package core
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"time"
@@ -45,7 +46,7 @@ func (c *Core) beginCollect(now time.Duration, op *operation) {
 		c.joinRound(now, &op.page)
 		return
 	}
-	op.page.node = anyNode
+	op.page.node = cmp.Or(op.call.node, anyNode)
 	c.dispatch(now, &op.page)
 }
 
@@ -135,9 +136,5 @@ func (c *Core) relayAnswered(now time.Duration, l *subrequest, r *kv.Response) {
 func (c *Core) callNode(
 	now time.Duration, n ids.NodeID, r *kv.Request, deadline time.Duration, done func(*kv.Response),
 ) {
-	call := &Call{Request: *r, Deadline: deadline, Done: done}
-	op := &call.op
-	op.call, op.page.node = call, n
-	c.initSub(&op.page, op, r)
-	c.dispatch(now, &op.page)
+	c.begin(now, &Call{Request: *r, Deadline: deadline, Done: done, node: n})
 }

@@ -70,12 +70,8 @@ func (c *Core) askNode(now time.Duration, l *subrequest) {
 // nodeAnswered handles the end of a request to a node, whatever its outcome.
 func (c *Core) nodeAnswered(now time.Duration, l *subrequest, r *kv.Response) {
 	op := l.op
-	switch {
-	case l.relayed():
+	if l.relayed() {
 		c.relayAnswered(now, l, r)
-		return
-	case l == &op.page: // see callNode
-		c.end(op, r)
 		return
 	}
 	c.drop(l)
