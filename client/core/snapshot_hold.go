@@ -54,11 +54,12 @@ func (c *Core) SetNodeRoundTrip(d time.Duration) { c.nodeRTT = d }
 // isHold reports whether the snapshot's reservations are ordered by age, and end with its checks.
 func (s *snapshot) isHold() bool { return len(*s.stamps) > 0 && !s.reserves }
 
-// distant reports whether a hold would expire before its round. A call with kv.FlagBrief is a
+// distant reports whether a hold might expire before its round. The margin is wide, because a node
+// takes no more of the client's round trips, and delays writers less. A call with kv.FlagBrief is a
 // node's, on behalf of a distant client.
 func (s *snapshot) distant() bool {
 	c := s.core
-	return (c.RoundTrip() > holdTime+holdTrips*c.nodeRTT || s.slowHolds >= maxSlowHolds) &&
+	return (c.RoundTrip() > holdTime/2+holdTrips*c.nodeRTT || s.slowHolds >= maxSlowHolds) &&
 		s.req.Flags&kv.FlagBrief == 0
 }
 
