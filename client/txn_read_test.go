@@ -119,24 +119,24 @@ func TestAQuietTransactionNeedsNoRefresh(t *testing.T) {
 func checkRefreshOfAllKeys(t *testing.T) error {
 	c := newReadCluster(t)
 	c.put("z", "new") // the reader's stamp from that node is older
-	var runs int
-	var a client.Result
-	err := c.reader.Txn(t.Context(), func(tx *client.Tx) (err error) {
-		if a, err = tx.Get([]byte("a")); err != nil {
-			return err
+	again := false
+	var refreshes []kv.Request // of the first attempt
+	err := c.reader.Txn(t.Context(), func(tx *client.Tx) error {
+		if again && refreshes == nil {
+			refreshes = c.take(kv.VerbRefresh)
 		}
-		if runs++; runs == 1 {
-			c.put("a", "new")
-		}
-		_, err = tx.Get([]byte("z"))
-		return err
+		again = true
+		_, first := tx.Get([]byte("a"))
+		_, second := tx.Get([]byte("z"))
+		return errors.Join(first, second)
 	})
-	for _, r := range c.take(kv.VerbRefresh) {
-		if string(r.Key[1:]) == "a" && err == nil && string(a.Value) == "new" && runs == 2 {
-			return nil
-		}
+	if refreshes == nil {
+		refreshes = c.take(kv.VerbRefresh)
 	}
-	return fmt.Errorf("the quiet key was not refreshed: %q after %d runs, error %w", a.Value, runs, err)
+	if len(refreshes) != 2 {
+		return errors.Join(err, fmt.Errorf("%d of 2 keys were refreshed", len(refreshes)))
+	}
+	return err
 }
 
 func TestATransactionRefreshesAllKeysOrNone(t *testing.T) {
