@@ -142,12 +142,14 @@ canary-quick: ## only one planted bug for each checker of the simulator and of "
 
 # The packages whose goroutines "make interleave" pauses. They and their importers are compiled again;
 # all others come from the build of canary-quick.
-INTERLEAVED := ./client ./client/core ./etcd ./internal/dormant ./multiraft ./nodelease ./ranges ./rpc \
+INTERLEAVED := ./client ./client/core ./etcd ./multiraft ./nodelease ./ranges ./rpc \
   ./server $(addprefix ./server/,api fairshare internal/pool kvservice watchservice) \
   ./store $(addprefix ./store/,encfs mvcc mvcc/gaps rowcache wal)
+# Inlining would cost those packages more time to compile than it saves in a short search.
+NOT_INLINED = $(foreach p,$(INTERLEAVED) ./server/... ./test/bubble/...,-gcflags='$p=-l -dwarf=false')
 # On the fake clock, a second core only adds the cost of waking it.
-INTERLEAVE_TEST = cd test/bubble/interleave && GOGC=300 $(TEST) -count=1 -cpu 1 -tags canary,interleave \
-  -overlay $(abspath $(BIN))/interleave/overlay.json -ldflags=-checklinkname=0
+INTERLEAVE_TEST = GOGC=300 $(TEST) -v -count=1 -cpu 1 -tags canary,interleave $(NOT_INLINED) \
+  -overlay $(BIN)/interleave/overlay.json -ldflags=-checklinkname=0 ./test/bubble/interleave
 
 .PHONY: interleave-overlay interleave-quick
 interleave-overlay:

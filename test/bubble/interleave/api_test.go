@@ -14,7 +14,11 @@ func apiWriters() []action {
 	return []action{{"api commit", apiCommit}, {"api txn", apiTxn}, {"api session put", apiSessionPut}}
 }
 
-func apiReaders() []action { return []action{{"api read", apiRead}, {"api batch read", apiRead}} }
+func apiReaders() []action {
+	return []action{
+		{"api read", apiRead}, {"api batch read", apiRead},
+	}
+}
 
 func (c *call) api() apipb.KVClient { return apipb.NewKVClient(pick(c.apiConns)) }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
+	"github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/server"
 	"github.com/flotilla-kv/flotilla/store/encfs"
 	"github.com/flotilla-kv/flotilla/test/bubble"
@@ -27,6 +28,8 @@ type setup struct {
 	// Wide adds so many empty ranges that scans read ahead. Crowded keeps so many other ranges busy
 	// that leaders rest.
 	Wide, Crowded bool
+	// Unfinalized keeps the previous cluster version, as during an upgrade.
+	Unfinalized bool
 }
 
 // plainSetup is the cheapest cluster.
@@ -34,7 +37,7 @@ func plainSetup() setup {
 	return setup{Nodes: 3, Replicas: 3, RaftWorkers: 1, Maintenance: time.Second}
 }
 
-// chooseSetup rotates the main features, so that any six consecutive seeds include each of them.
+// chooseSetup rotates the main features, so that the first six seeds include each of them.
 func chooseSetup(r *rand.Rand, seed uint64) setup {
 	size := [][2]int{{3, 3}, {4, 3}, {5, 5}, {3, 3}, {5, 3}}[seed%5]
 	s := setup{
@@ -43,7 +46,8 @@ func chooseSetup(r *rand.Rand, seed uint64) setup {
 		Offset:      []time.Duration{0, 20, 400, 20}[seed%4] * time.Millisecond,
 		Stall:       oneOf(r, 0, 0, 600*time.Millisecond, 3*time.Second),
 		Faults:      seed/2%2 == 1, Dormant: seed%7 < 4, GC: seed%3 == 0,
-		Encrypted: r.IntN(3) == 0, QuorumReads: seed%11 == 4, Wide: r.IntN(5) == 0,
+		Encrypted: r.IntN(3) == 0, QuorumReads: seed%11 == 4, Wide: seed%8 == 3,
+		Unfinalized: seed%6 == 5,
 	}
 	if s.Dormant || s.GC {
 		s.Maintenance = min(s.Maintenance, 100*time.Millisecond)
@@ -85,6 +89,9 @@ func (c *cluster) configure(cfg *server.Config) {
 	}
 	if cfg.GCWindow = time.Hour; c.GC {
 		cfg.GCWindow = 200 * time.Millisecond // the change log holds back what the checker needs
+	}
+	if c.Unfinalized {
+		cfg.Newest = version.Newest - 1
 	}
 	if c.Encrypted {
 		cfg.StoreKeys, _ = encfs.ParseKeys([]byte(strings.Repeat("5a", 32)))

@@ -15,7 +15,8 @@ func clientReaders() []action {
 	return []action{
 		{"get", get}, {"stale get", staleGet}, {"batch get", batchGet}, {"failing cas", failingCAS},
 		{"scan", scan}, {"reverse scan", scan}, {"key scan", scan}, {"stale scan", scan},
-		{"read-only txn", readOnlyTxn},
+		{"get all", getAll}, {"read-only txn", readOnlyTxn},
+		{"view", view}, {"uncommitted txn", uncommittedTxn},
 	}
 }
 
@@ -107,7 +108,7 @@ func (c *call) someSpan() []string {
 }
 
 func scan(c *call) {
-	o, keys, limit := c.begin(history.PerKey), c.someSpan(), 0
+	o, keys, limit := c.begin(history.Strict), c.someSpan(), 0
 	start, end := spanOf(keys)
 	var snapshot client.Version
 	var options []client.ScanOption
