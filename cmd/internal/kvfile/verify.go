@@ -182,6 +182,8 @@ func truncatedAt(lines int64) error {
 
 // newlineChecker checks that an input that looks like an export ends with a newline.
 type newlineChecker struct {
+	exact bool // the input is read byte for byte, whatever it looks like
+
 	json    bool
 	lastKey []byte
 	plain   bool // at least one line does not end with a carriage return
@@ -202,6 +204,7 @@ func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
 	case frame.isTrailer(text):
 		return nil, verifyErrorf("line %d is the checksum of an export whose beginning is missing: copy or export it again, or remove that line to import the rest", number)
 	}
+	windows := number > 1 && !c.plain && !c.exact
 	c.plain = c.plain || !bytes.HasSuffix(text, []byte{'\r'})
 	key, _, err := parse(text)
 	switch {
@@ -214,6 +217,8 @@ func (c *newlineChecker) check(number int64, line []byte) ([]byte, error) {
 		c.lastKey = append(c.lastKey[:0], key...)
 	case !c.plain:
 		// every line ends with CR, so the export omitted the final newline to differ from CRLF
+	case windows && !c.json:
+		// spreadsheets end all lines but the last with CRLF, and are not taken for exports
 	case !c.json || err != nil:
 		return nil, verifyErrorf("line %d has no newline at its end, so the file seems to be a truncated export: copy or export it again; if it is complete, add the newline or use --no-verify", number)
 	}
