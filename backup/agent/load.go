@@ -3,6 +3,7 @@ package agent
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"sync"
 
@@ -36,14 +37,15 @@ func loadsOf(markers []record.Restore) (loads []format.Loading) {
 }
 
 // noteLoads brings the note up to date with markers that were just read. Call it before the log may
-// pass that read. A failure is only logged, because the log matters more; the next call tries
-// again.
-func (t *tenure) noteLoads(ctx context.Context, markers []record.Restore) {
+// pass that read. The log must wait after a failure, or a restore would take half a load for
+// complete data.
+func (t *tenure) noteLoads(ctx context.Context, markers []record.Restore) error {
 	ctx, cancel := context.WithTimeout(ctx, targetTimeout)
 	defer cancel()
 	if err := t.updateLoadNote(ctx, loadsOf(markers)); err != nil {
-		t.Logger.Debug("cannot note whether a load is unfinished", "error", err)
+		return fmt.Errorf("note whether a load is unfinished: %w", err)
 	}
+	return nil
 }
 
 func (t *tenure) updateLoadNote(ctx context.Context, loads []format.Loading) error {

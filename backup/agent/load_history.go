@@ -88,13 +88,13 @@ func (h *loadHistory) forget(ended int) {
 type markerRows struct {
 	rows.Iterator
 	versions []loadsAt
-	note     func([]loadsAt)
+	note     func([]loadsAt) error
 }
 
 func (t *tenure) notingLoads(ctx context.Context, export rows.Iterator) rows.Iterator {
-	return &markerRows{Iterator: export, note: func(versions []loadsAt) {
+	return &markerRows{Iterator: export, note: func(versions []loadsAt) error {
 		t.loadNotes.history.add(versions...)
-		t.noteLoads(ctx, nil) // the newest version has the markers at the export's end
+		return t.noteLoads(ctx, nil) // the newest version has the markers at the export's end
 	}}
 }
 
@@ -102,7 +102,9 @@ func (m *markerRows) Next() (rows.Row, error) {
 	row, err := m.Iterator.Next()
 	switch {
 	case err == io.EOF && m.versions != nil:
-		m.note(m.versions)
+		if err := m.note(m.versions); err != nil {
+			return row, err
+		}
 		m.versions = nil
 	case err == nil && string(row.Key) == meta.BackupsKey:
 		m.versions = append(m.versions, decodeLoads(row.Timestamp, row.Value))

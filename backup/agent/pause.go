@@ -96,7 +96,7 @@ func (t *tenure) completeNow(ctx context.Context) (hlc.Timestamp, error) {
 	check := func() error {
 		markers, err := t.checkOwner(ctx)
 		if err == nil {
-			t.noteLoads(ctx, markers)
+			err = t.noteLoads(ctx, markers)
 		}
 		return cmp.Or(err, pausedBy(blocking(markers)))
 	}
@@ -150,7 +150,7 @@ func (g *gate) step(ctx context.Context) error {
 	g.writerMu.Unlock()
 	markers, err := g.checkOwner(ctx)
 	if err == nil {
-		g.noteLoads(ctx, markers)
+		err = g.noteLoads(ctx, markers)
 	}
 	marker := blocking(markers)
 	if err != nil || marker != nil {

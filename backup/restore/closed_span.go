@@ -143,13 +143,29 @@ func CloseUnfinished(ctx context.Context, conn ops.Conn) error {
 	c := newCluster(conn.Client, conn.Timeout)
 	all, err := c.overlapping(ctx, &marker{})
 	for _, m := range all {
-		if err != nil || !m.Closed || m.Full || m.state.Phase == phaseLoaded {
-			continue
-		}
-		var epoch hlc.Timestamp
-		if epoch, err = c.newEpoch(ctx, m); err == nil {
-			err = bulk.ClosePrefix(ctx, c.Conn, m.closedPrefix(), epoch)
+		if err == nil && m.keepsClosed() {
+			err = c.closeAgain(ctx, m)
 		}
 	}
 	return err
+}
+
+// keepsClosed reports whether the marker's prefix must refuse its clients.
+func (m *marker) keepsClosed() bool { return m.Closed && !m.Full && m.state.Phase != phaseLoaded }
+
+// closeAgain closes a marker's prefix. That fences a running restore, unless it has ended since the
+// marker was read. Nothing else would then reopen the prefix.
+func (c *cluster) closeAgain(ctx context.Context, m *marker) error {
+	epoch, err := c.newEpoch(ctx, m)
+	if err != nil {
+		return err
+	}
+	if err := bulk.ClosePrefix(ctx, c.Conn, m.closedPrefix(), epoch); err != nil {
+		return err
+	}
+	now, err := c.overlapping(ctx, m)
+	if err != nil || slices.ContainsFunc(now, (*marker).keepsClosed) {
+		return err
+	}
+	return bulk.ReopenPrefix(ctx, c.Conn, m.closedPrefix(), epoch)
 }

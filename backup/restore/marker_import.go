@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/bulk"
@@ -16,6 +17,9 @@ import (
 
 // maxImportMarkers leaves half of the cluster's records for restores and recoveries.
 const maxImportMarkers = 8
+
+// importPollInterval is how often an import checks whether there is room for its marker.
+const importPollInterval = time.Second
 
 // Import describes a bulk import, which is as incomplete as a restore until it ends.
 type Import struct {
@@ -42,27 +46,9 @@ func MarkImport(
 	m.Name, m.Owner = fmt.Sprintf("%s%016x", record.ImportMarker, im.Digest), record.NewOwner()
 	m.Description = fmt.Sprintf("%s with the prefix %.80q", humanize.Plural(im.Keys, "record"), prefix[1:])
 	m.Advice = "import the same keys again with flotilla kv import --bulk, or keep the data as it is with flotilla kv import --abandon"
-	all, err := retry(ctx, to, to.records.Restores)
-	if err == nil {
-		m.state.Began, err = to.now(ctx)
-	}
-	if err != nil {
-		return err
-	}
-	if i := slices.IndexFunc(all, func(r record.Restore) bool { return r.Name == m.Name }); i >= 0 {
-		first, _ := all[i].PartialLoad()
-		m.state.Began = first.Began
-		im.Note("finishing the interrupted bulk import of " + m.Description)
-		m.Revision = all[i].Revision
-	} else if len(all) >= maxImportMarkers {
-		err = fmt.Errorf("%w: %d other imports or restores are unfinished", ops.ErrRefused, len(all))
-	}
-	holder := record.NewHolder(to.Conn, m.Header)
-	if err == nil {
-		err = holder.Put(ctx, m.encode())
-	}
-	if errors.Is(err, ops.ErrRefused) || errors.Is(err, client.ErrConflict) {
-		im.Note(fmt.Sprintf("flotilla health will not report an interruption of this import: %v", err))
+	holder, err := to.claimImport(ctx, m, im.Note)
+	if errors.Is(err, client.ErrConflict) { // its marker stays unless it loads all of these keys
+		im.Note(fmt.Sprintf("another import of the same keys has the marker: %v", err))
 		return load(ctx)
 	} else if err != nil {
 		return err
@@ -81,6 +67,45 @@ func MarkImport(
 		return err
 	}
 	return nil
+}
+
+// claimImport stores the marker of an import. If there are too many, it waits for one that is
+// running to end.
+func (c *cluster) claimImport(
+	ctx context.Context, m *marker, note func(string),
+) (*record.Holder, error) {
+	for waited, refused := false, false; ; {
+		all, err := c.overlapping(ctx, &marker{})
+		if err == nil {
+			m.state.Began, err = c.now(ctx)
+		}
+		if err != nil {
+			return nil, err
+		}
+		own := slices.IndexFunc(all, func(other *marker) bool { return other.Name == m.Name })
+		if own >= 0 {
+			first, _ := all[own].PartialLoad()
+			m.state.Began, m.Revision = first.Began, all[own].Revision
+			note("finishing the interrupted bulk import of " + m.Description)
+		}
+		switch {
+		case own >= 0 || len(all) < maxImportMarkers:
+			holder := record.NewHolder(c.Conn, m.Header)
+			// Imports that start together can take the last records. The next read shows that.
+			if err := holder.Put(ctx, m.encode()); refused || !errors.Is(err, ops.ErrRefused) {
+				return holder, err
+			}
+			refused = true
+		case !slices.ContainsFunc(all, (*marker).running):
+			return nil, ops.Errorf(ops.ErrRefused, "%d other imports or restores were interrupted: finish those that flotilla health lists, or run flotilla kv import --abandon", len(all))
+		case !waited:
+			waited = true
+			note(fmt.Sprintf("waiting for one of %d other imports or restores to end", len(all)))
+		}
+		if err := ctxtime.Sleep(ctx, importPollInterval); err != nil {
+			return nil, err
+		}
+	}
 }
 
 // AbandonImports removes the markers of all bulk imports that are not running, and names them.

@@ -5,11 +5,19 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/backup/agent"
+	"github.com/flotilla-kv/flotilla/backup/format"
+	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
+	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/test/bubble"
 )
@@ -73,5 +81,95 @@ func TestRecoveringARangeKeepsAHalfRestoredPrefixClosed(t *testing.T) {
 		w.wantText(c.get("a/1"), "being restored")
 		c.restore("--prefix a/ --abandon")
 		w.wantText(c.get("a/1"), "later")
+	})
+}
+
+func TestClosingAgainLeavesNoPrefixClosedWithoutAMarker(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1).withBackup()
+		then := c.put("then", "a/1")
+		c.put("later", "a/1")
+		c.backUp()
+		w.Separate(200*ms, w.Clients, c.Site)
+		far := ops.Conn{Client: c.Client(), Timeout: time.Minute}
+		for delay := 150 * ms; delay < 800*ms; delay += 200 * ms { // between its requests
+			c.interruptRestore(then)
+			var closing sync.WaitGroup
+			closing.Go(func() { _ = restore.CloseUnfinished(w.t.Context(), far) }) // may be superseded
+			time.Sleep(delay)
+			c.restore("--prefix a/ --abandon")
+			closing.Wait()
+			w.wantText(c.run("kv", "get", "a/1"), "later")
+			c.backUp()
+		}
+	})
+}
+
+func TestNoBulkImportRunsWithoutAMarker(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1)
+		mark := func(digest uint64, load func(context.Context) error) error {
+			return restore.MarkImport(w.t.Context(), c.Client(), restore.Import{
+				Digest: digest, Prefix: kv.UserKey(nil, nil), Keys: 1, Timeout: time.Minute, Note: func(string) {},
+			}, load)
+		}
+		interrupt := func(context.Context) error { return errors.New("the load has run") }
+		for digest := range uint64(7) {
+			w.wantText(fmt.Sprint(mark(digest, interrupt)), "the load has run")
+		}
+		var running sync.WaitGroup
+		var ended atomic.Bool
+		running.Go(func() {
+			_ = mark(7, func(context.Context) error { time.Sleep(5 * time.Second); ended.Store(true); return nil })
+		})
+		time.Sleep(time.Second)
+		w.wantText(fmt.Sprint(mark(8, interrupt)), "the load has run")
+		if !ended.Load() {
+			t.Error("an import did not wait for a free marker")
+		}
+		running.Wait()
+		w.wantText(fmt.Sprint(mark(9, interrupt)), "kv import --abandon")
+		w.wantText(fmt.Sprint(mark(8, interrupt)), "the load has run")
+	})
+}
+
+// noteless is a target that can refuse the notes of loads.
+type noteless struct {
+	target.Target
+	refuses *atomic.Bool
+}
+
+func (n noteless) Put(ctx context.Context, name string, data []byte) error {
+	if n.refuses.Load() && strings.HasPrefix(name, "note-load-") {
+		return errors.New("the note is refused")
+	}
+	return n.Target.Put(ctx, name, data)
+}
+
+func TestTheLogWaitsForTheNoteOfALoad(t *testing.T) {
+	at(t, 0, func(w *world) {
+		c := w.cluster("a", 1).withBackup()
+		store, err := target.OpenDir(c.dir)
+		w.must(err)
+		var refuses atomic.Bool
+		backup, err := format.Open(w.t.Context(), noteless{store, &refuses}, nil)
+		w.must(err)
+		c.put("then", "a/1")
+		running := c.Go("agent", nil, func(ctx context.Context, tool bubble.Tool) error {
+			_, err := agent.Run(ctx, tool.Client, agent.Config{
+				Backup: backup, Logger: tool.Logger, Retention: history.Retention{Keep: time.Hour},
+			})
+			return err
+		})
+		defer running.Kill()
+		time.Sleep(10 * time.Second)
+		refuses.Store(true)
+		c.incompleteImport()
+		inside := c.put("imported", "a/1")
+		time.Sleep(10 * time.Second)
+		w.wantText(c.restore("--prefix a/ --out -"), `"then"`)
+		refuses.Store(false)
+		time.Sleep(time.Minute)
+		c.refuse("--prefix a/ --as b/ --at", inside, "add --salvage")
 	})
 }
