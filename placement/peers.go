@@ -40,7 +40,8 @@ type peerList struct {
 
 // constraintsOf identifies what a rule requires of a replica set.
 func constraintsOf(r *rules.Rule) string {
-	return fmt.Sprintf("%d %q %q %q %q", r.Replicas, r.Require, r.Forbid, r.Spread, r.Isolate)
+	return fmt.Sprintf("%d %q %q %q %q %q",
+		r.Replicas, r.Require, r.Allow, r.Forbid, r.Spread, r.Isolate)
 }
 
 // assignPeerGraphs gives each new rule its graph. The sweep then moves the ranges to it.

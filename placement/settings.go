@@ -207,6 +207,7 @@ func (d *Driver) SetRules(
 	next := proto.CloneOf(r.GetRules())
 	next.Version++
 	set, faults := rules.New(next)
+	faults = append(faults, rules.CheckVersion(next, d.version)...)
 	reply := &adminpb.SetRulesReply{Rules: next, Faults: faults}
 	if len(faults) == 0 {
 		reply.Faults, reply.Warnings = rules.Check(set, c.ruleSet, c.localities())

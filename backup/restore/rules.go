@@ -57,8 +57,7 @@ func (r *run) planRules(ctx context.Context) (set *metapb.RuleSet, changed bool,
 
 func (c *cluster) setRules(ctx context.Context, set *metapb.RuleSet, dryRun bool) error {
 	reply, err := retry(ctx, c, func(ctx context.Context) (*adminpb.SetRulesReply, error) {
-		reply, err := ops.Call(ctx, c, adminpb.AdminClient.SetRules,
-			&adminpb.SetRulesRequest{Rules: set, DryRun: dryRun})
+		reply, err := ops.SetRules(ctx, c, &adminpb.SetRulesRequest{Rules: set, DryRun: dryRun})
 		if errors.Is(err, ops.ErrRefused) {
 			// The marker has raised the cluster version, but this node may not know that yet.
 			err = ops.Errorf(client.ErrUnavailable, "%v", err)

@@ -5,6 +5,9 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // Check validates s against the cluster's nodes. nodes holds the localities of all members that are
@@ -36,6 +39,16 @@ func Check(s, old *Set, nodes []Labels) (faulty, warnings []string) {
 	return c.faults.list(), c.warnings.list()
 }
 
+// CheckVersion returns a fault if p needs a higher cluster version.
+func CheckVersion(p *metapb.RuleSet, at version.Cluster) (faulty []string) {
+	for _, r := range p.GetRules() {
+		if len(r.GetAllow()) > 0 && at < version.AllowedLabels {
+			return []string{fmt.Sprintf("rule %s has allow, which this cluster does not support yet: run flotilla upgrade finalize, or forbid the other labels", r.GetName())}
+		}
+	}
+	return nil
+}
+
 // checker validates rules against a set of nodes.
 type checker struct {
 	nodes            []Labels
@@ -54,6 +67,11 @@ func (c *checker) rule(r *Rule) {
 	}
 	if len(allowed) < r.Replicas {
 		c.tooFew(r, len(allowed))
+	}
+	for _, l := range r.Allow {
+		if !c.known(l) {
+			c.warnings.add("rule %s allows %v, which no node has%s", r.Name, l, c.suggest(l))
+		}
 	}
 	for _, l := range r.Forbid {
 		if !c.known(l) {
@@ -75,7 +93,7 @@ func (c *checker) tooFew(r *Rule, allowed int) {
 		}
 	}
 	which, what := "nodes are eligible", "add nodes or reduce replicas"
-	if len(r.Require)+len(r.Forbid) > 0 {
+	if len(r.Require)+len(r.Allow)+len(r.Forbid) > 0 {
 		which = "nodes satisfy its constraints"
 		what = "add matching nodes, reduce replicas or relax the constraints"
 	}

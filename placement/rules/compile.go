@@ -95,6 +95,7 @@ func compile(f *faults, i int, p *metapb.Rule) *Rule {
 		Name: p.GetName(), Prefix: bytes.Clone(p.GetPrefix()),
 		Replicas: int(min(p.GetReplicas(), MaxReplicas)),
 		Require:  f.labels(subject, "require", p.GetRequire()),
+		Allow:    f.labels(subject, "allow", p.GetAllow()),
 		Forbid:   f.labels(subject, "forbid", p.GetForbid()),
 		Leaders:  f.labels(subject, "leaders", p.GetLeaders()),
 		Spread:   p.GetSpread(), Keyspace: p.GetKeyspace(),

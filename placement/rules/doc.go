@@ -30,8 +30,7 @@
 //
 // # Rejected
 //
-//   - An expression language, or alternatives per label: require, forbid, spread and leaders cover
-//     what users need.
+//   - An expression language: require, allow, forbid, spread and leaders cover what users need.
 //   - Arbitrary spans with priorities: prefixes nest, so the longest one wins and rule order is
 //     irrelevant.
 //   - Per-replica constraints ("two here, one there"): spreading and leader preferences express the

@@ -21,6 +21,7 @@ type Rule struct {
 	Keyspace string  // if set, the rule covers this keyspace instead of a prefix
 	Replicas int     // voters: 1, 3, 5 or 7
 	Require  []Label // a replica's node must have all of these
+	Allow    []Label // if there are any, a replica's node must have one of these
 	Forbid   []Label // a replica's node must have none of these
 	Spread   string  // label key to spread across first; may be empty
 	Isolate  string  // equals Spread if no failure domain may hold a majority, else empty
@@ -39,7 +40,7 @@ func (r *Rule) Allows(node Labels) bool {
 			return false
 		}
 	}
-	return true
+	return len(r.Allow) == 0 || slices.ContainsFunc(r.Allow, node.Has)
 }
 
 // Why describes the constraint that a node violates, or returns "".
@@ -58,6 +59,9 @@ func (r *Rule) Why(node Labels) string {
 		if node.Has(l) {
 			return fmt.Sprintf("rule %s forbids %v", r.Name, l)
 		}
+	}
+	if !r.Allows(node) {
+		return fmt.Sprintf("rule %s allows only %s", r.Name, join(r.Allow, " or "))
 	}
 	return ""
 }
@@ -82,6 +86,9 @@ func (r *Rule) String() string {
 	parts := []string{fmt.Sprintf("%d %s", r.Replicas, noun)}
 	if len(r.Require) > 0 {
 		parts = append(parts, "on "+join(r.Require, " and "))
+	}
+	if len(r.Allow) > 0 {
+		parts = append(parts, "only on "+join(r.Allow, " or "))
 	}
 	if len(r.Forbid) > 0 {
 		parts = append(parts, "not on "+join(r.Forbid, " or "))
@@ -110,7 +117,7 @@ func join(all []Label, by string) string {
 func (r *Rule) samePlacement(o *Rule) bool {
 	return r.Replicas == o.Replicas && r.Spread == o.Spread && r.Isolate == o.Isolate &&
 		slices.Equal(r.Require, o.Require) && slices.Equal(r.Forbid, o.Forbid) &&
-		slices.Equal(r.Leaders, o.Leaders)
+		slices.Equal(r.Allow, o.Allow) && slices.Equal(r.Leaders, o.Leaders)
 }
 
 // Set is an immutable, compiled rule set.

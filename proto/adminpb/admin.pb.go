@@ -1791,7 +1791,10 @@ type RangeInfo struct {
 	ReadsPerSecond     float64                 `protobuf:"fixed64,7,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
 	// The range has no leader until it is used. leader_node is then the node that should get the next
 	// request, or 0 if the range cannot elect a leader.
-	Dormant       bool `protobuf:"varint,8,opt,name=dormant,proto3" json:"dormant,omitempty"`
+	Dormant bool `protobuf:"varint,8,opt,name=dormant,proto3" json:"dormant,omitempty"`
+	// The range is a keyspace with fewer than three voters, and placement is going to add some. Only
+	// a plain listing sets it.
+	Growing       bool `protobuf:"varint,9,opt,name=growing,proto3" json:"growing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1878,6 +1881,13 @@ func (x *RangeInfo) GetReadsPerSecond() float64 {
 func (x *RangeInfo) GetDormant() bool {
 	if x != nil {
 		return x.Dormant
+	}
+	return false
+}
+
+func (x *RangeInfo) GetGrowing() bool {
+	if x != nil {
+		return x.Growing
 	}
 	return false
 }
@@ -6304,7 +6314,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x18\n" +
 	"\areverse\x18\x03 \x01(\bR\areverse\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12#\n" +
-	"\raccept_cached\x18\x05 \x01(\bR\facceptCached\"\xd4\x02\n" +
+	"\raccept_cached\x18\x05 \x01(\bR\facceptCached\"\xee\x02\n" +
 	"\tRangeInfo\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.flotilla.meta.RangeDescriptorR\n" +
@@ -6316,7 +6326,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x15cpu_micros_per_second\x18\x05 \x01(\x04R\x12cpuMicrosPerSecond\x12*\n" +
 	"\x11writes_per_second\x18\x06 \x01(\x01R\x0fwritesPerSecond\x12(\n" +
 	"\x10reads_per_second\x18\a \x01(\x01R\x0ereadsPerSecond\x12\x18\n" +
-	"\adormant\x18\b \x01(\bR\adormant\"u\n" +
+	"\adormant\x18\b \x01(\bR\adormant\x12\x18\n" +
+	"\agrowing\x18\t \x01(\bR\agrowing\"u\n" +
 	"\vLookupReply\x121\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x19.flotilla.admin.RangeInfoR\x06ranges\x123\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\"\xac\x01\n" +

@@ -38,6 +38,21 @@ func (x *RangeDescriptor) IsJoint() bool {
 	})
 }
 
+// RedundantVoters is the number of voters with which a range survives the loss of a node.
+const RedundantVoters = 3
+
+// IsRedundant reports whether the range has RedundantVoters, not counting those that a joint
+// configuration is still adding.
+func (x *RangeDescriptor) IsRedundant() bool {
+	voters := 0
+	for _, r := range x.GetReplicas() {
+		if !r.isLearner() && r.GetRole() != ReplicaRole_REPLICA_ROLE_VOTER_INCOMING {
+			voters++
+		}
+	}
+	return voters >= RedundantVoters
+}
+
 // HasLearner reports whether the range has a learner replica.
 func (x *RangeDescriptor) HasLearner() bool {
 	return slices.ContainsFunc(x.GetReplicas(), (*Replica).isLearner)

@@ -3127,8 +3127,10 @@ type Rule struct {
 	Leaders  []string               `protobuf:"bytes,7,rep,name=leaders,proto3" json:"leaders,omitempty"`    // preferred leader labels, best first
 	// A label key. No single value of it may hold a majority of the replicas, even during repair;
 	// the range stays under-replicated until a node is available elsewhere.
-	Isolation     string `protobuf:"bytes,8,opt,name=isolation,proto3" json:"isolation,omitempty"`
-	Keyspace      string `protobuf:"bytes,9,opt,name=keyspace,proto3" json:"keyspace,omitempty"` // the rule is for this keyspace, and has no prefix
+	Isolation string `protobuf:"bytes,8,opt,name=isolation,proto3" json:"isolation,omitempty"`
+	Keyspace  string `protobuf:"bytes,9,opt,name=keyspace,proto3" json:"keyspace,omitempty"` // the rule is for this keyspace, and has no prefix
+	// If not empty, every replica's node must have one of these labels. See version.AllowedLabels.
+	Allow         []string `protobuf:"bytes,10,rep,name=allow,proto3" json:"allow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3224,6 +3226,13 @@ func (x *Rule) GetKeyspace() string {
 		return x.Keyspace
 	}
 	return ""
+}
+
+func (x *Rule) GetAllow() []string {
+	if x != nil {
+		return x.Allow
+	}
+	return nil
 }
 
 // KeyspaceSettings is both a request to change a keyspace's settings and the resulting state.
@@ -4068,7 +4077,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0eother_range_id\x18\b \x01(\x04R\fotherRangeId\x12)\n" +
 	"\x10other_generation\x18\t \x01(\x04R\x0fotherGeneration\x12*\n" +
 	"\x11demote_replica_id\x18\n" +
-	" \x01(\x04R\x0fdemoteReplicaId\"\xec\x01\n" +
+	" \x01(\x04R\x0fdemoteReplicaId\"\x82\x02\n" +
 	"\x04Rule\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x12\x1a\n" +
@@ -4078,7 +4087,9 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x06spread\x18\x06 \x01(\tR\x06spread\x12\x18\n" +
 	"\aleaders\x18\a \x03(\tR\aleaders\x12\x1c\n" +
 	"\tisolation\x18\b \x01(\tR\tisolation\x12\x1a\n" +
-	"\bkeyspace\x18\t \x01(\tR\bkeyspace\"\xaa\x03\n" +
+	"\bkeyspace\x18\t \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05allow\x18\n" +
+	" \x03(\tR\x05allow\"\xaa\x03\n" +
 	"\x10KeyspaceSettings\x12$\n" +
 	"\vquota_bytes\x18\x01 \x01(\x03H\x00R\n" +
 	"quotaBytes\x88\x01\x01\x12&\n" +

@@ -224,7 +224,7 @@ func TestAKeyspaceIsConstrainedToItsZones(t *testing.T) {
 	c.StartAll()
 	c.wantCode(0, "etcd", "create", "orders", "--replicas", "1", "--zones", "b,c")
 	rules := c.wantCode(0, "placement", "rules", "get", "-o", "json")
-	if !strings.Contains(rules, `"zone=a"`) || strings.Count(rules, "zone=") != 1 {
+	if strings.Contains(rules, `"zone=a"`) || strings.Count(rules, "zone=") != 2 {
 		t.Errorf("unexpected rules: %s", rules)
 	}
 	c.eventually("etcd", "create", "orders", "--any-zone")

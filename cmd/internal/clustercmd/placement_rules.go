@@ -42,6 +42,7 @@ type ruleReport struct {
 	Keyspace  string   `json:"keyspace,omitempty"`
 	Replicas  uint32   `json:"replicas"`
 	Require   []string `json:"require,omitempty"`
+	Allow     []string `json:"allow,omitempty"`
 	Forbid    []string `json:"forbid,omitempty"`
 	Spread    string   `json:"spread,omitempty"`
 	Isolation string   `json:"isolation,omitempty"`
@@ -54,7 +55,7 @@ func newRulesFile(s *metapb.RuleSet) *rulesFile {
 		report := ruleReport{
 			Name: r.GetName(), Replicas: r.GetReplicas(), Require: r.GetRequire(),
 			Forbid: r.GetForbid(), Spread: r.GetSpread(), Isolation: r.GetIsolation(),
-			Leaders: r.GetLeaders(), Keyspace: r.GetKeyspace(),
+			Leaders: r.GetLeaders(), Keyspace: r.GetKeyspace(), Allow: r.GetAllow(),
 		}
 		if report.Keyspace == "" {
 			report.Prefix, report.PrefixB64 = cli.TextOrBase64(r.GetPrefix())
@@ -115,7 +116,7 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 	}
 	for i, r := range f.Rules {
 		p := &metapb.Rule{
-			Name: r.Name, Replicas: r.Replicas, Require: r.Require, Forbid: r.Forbid,
+			Name: r.Name, Replicas: r.Replicas, Require: r.Require, Allow: r.Allow, Forbid: r.Forbid,
 			Spread: r.Spread, Isolation: r.Isolation, Leaders: r.Leaders, Keyspace: r.Keyspace,
 		}
 		set.Rules = append(set.Rules, p)
@@ -149,6 +150,7 @@ wins. A default rule with the prefix "" must exist. Instead of a prefix, a rule 
 
   replicas         number of replicas per range: 1, 3, 5 or 7
   require, forbid  labels that a node must or must not have in its --locality
+  allow            labels of which a node must have at least one
   spread           label key, such as zone, across which replicas are spread; if a zone is
                    lost, its replicas are replaced in the other zones
   isolation        like spread, but no zone ever holds a majority of the replicas, even if
@@ -211,10 +213,18 @@ func printRules(a *cli.App, set *metapb.RuleSet) error {
 					keys = "etcd " + r.Keyspace
 				}
 				add("%s\t%s\t%d\t%s\t%s\t%s\t%s", r.Name, keys, r.Replicas,
-					labelsText(r.Require), labelsText(r.Forbid), r.spreadText(),
+					r.requireText(), labelsText(r.Forbid), r.spreadText(),
 					labelsText(r.Leaders))
 			}
 		})
+}
+
+// requireText returns the rule's REQUIRE column.
+func (r ruleReport) requireText() string {
+	if len(r.Allow) == 0 {
+		return labelsText(r.Require)
+	}
+	return labelsText(append(slices.Clip(r.Require), strings.Join(r.Allow, " or ")))
 }
 
 // spreadText returns the rule's SPREAD column.
@@ -287,8 +297,7 @@ func (p *previewReport) print(w io.Writer) {
 func sendRules(
 	ctx context.Context, c *client.Client, set *metapb.RuleSet, dry bool,
 ) (*previewReport, error) {
-	r, err := ops.Call(ctx, c, adminpb.AdminClient.SetRules,
-		&adminpb.SetRulesRequest{Rules: set, DryRun: dry})
+	r, err := ops.SetRules(ctx, c, &adminpb.SetRulesRequest{Rules: set, DryRun: dry})
 	if err != nil {
 		return nil, err
 	}
