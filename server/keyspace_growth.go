@@ -36,7 +36,7 @@ func (n *node) enqueueGrowthCheck(d *metapb.RangeDescriptor, done func(error)) {
 		return
 	}
 	select {
-	case n.growthChecks <- growthCheck{d, done}:
+	case n.growth <- growthCheck{d, done}:
 	default:
 		done(errTooManyRestoreChecks)
 	}
@@ -48,10 +48,10 @@ func (n *node) checkGrowth(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case first := <-n.growthChecks:
+		case first := <-n.growth:
 			waiting := []growthCheck{first}
-			for range len(n.growthChecks) {
-				waiting = append(waiting, <-n.growthChecks)
+			for range len(n.growth) {
+				waiting = append(waiting, <-n.growth)
 			}
 			n.answerGrowthChecks(ctx, waiting)
 		}

@@ -116,8 +116,9 @@ func parseRules(in io.Reader) (*parsedRules, error) {
 	}
 	for i, r := range f.Rules {
 		p := &metapb.Rule{
-			Name: r.Name, Replicas: r.Replicas, Require: r.Require, Allow: r.Allow, Forbid: r.Forbid,
-			Spread: r.Spread, Isolation: r.Isolation, Leaders: r.Leaders, Keyspace: r.Keyspace,
+			Name: r.Name, Replicas: r.Replicas, Require: r.Require, Allow: r.Allow,
+			Forbid: r.Forbid, Spread: r.Spread, Isolation: r.Isolation, Leaders: r.Leaders,
+			Keyspace: r.Keyspace,
 		}
 		set.Rules = append(set.Rules, p)
 		if r.Keyspace != "" && r.Prefix == nil && r.PrefixB64 == nil {

@@ -90,12 +90,15 @@ func TestZonesExcludeThoseThatAreAddedLater(t *testing.T) {
 			n.Restart()
 		}
 		c.awaitHealth()
+		c.run("access", "grant", "root", "admin", "--all")
 		c.run("upgrade", "finalize")
 		w.wantText(c.run("placement", "rules", "get"), "zone=z1")
 
 		w.step("a new zone cannot take the replica")
 		c.run(create...)
 		c.run("etcd", "create", "k", "--any-labels")
+		c.shareCAKey(c.Nodes[0])
+		c.shareCAKey(c.Nodes[1])
 		c.join()
 		c.awaitHealth()
 		w.wantText(c.output("etcd", "create", "k", "--require", "zone=z3"), "only 0 of 3 nodes satisfy")

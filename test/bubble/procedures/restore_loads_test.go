@@ -16,6 +16,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/history"
 	"github.com/flotilla-kv/flotilla/backup/restore"
 	"github.com/flotilla-kv/flotilla/backup/target"
+	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -91,8 +92,12 @@ func TestClosingAgainLeavesNoPrefixClosedWithoutAMarker(t *testing.T) {
 		c.put("later", "a/1")
 		c.backUp()
 		w.Separate(200*ms, w.Clients, c.Site)
-		far := ops.Conn{Client: c.Client(), Timeout: time.Minute}
-		for delay := 150 * ms; delay < 800*ms; delay += 200 * ms { // between its requests
+		db, err := client.Open(w.t.Context(), []string{c.Endpoints()},
+			append(c.Credentials(), w.Clients.Dialer())...)
+		w.must(err)
+		defer db.Close() //nolint:errcheck // the test has ended
+		far := ops.Conn{Client: db, Timeout: time.Minute}
+		for delay := 150 * ms; delay < time.Second; delay += 200 * ms { // between its requests
 			c.interruptRestore(then)
 			var closing sync.WaitGroup
 			closing.Go(func() { _ = restore.CloseUnfinished(w.t.Context(), far) }) // may be superseded
@@ -110,7 +115,8 @@ func TestNoBulkImportRunsWithoutAMarker(t *testing.T) {
 		c := w.cluster("a", 1)
 		mark := func(digest uint64, load func(context.Context) error) error {
 			return restore.MarkImport(w.t.Context(), c.Client(), restore.Import{
-				Digest: digest, Prefix: kv.UserKey(nil, nil), Keys: 1, Timeout: time.Minute, Note: func(string) {},
+				Digest: digest, Prefix: kv.UserKey(nil, nil), Keys: 1, Timeout: time.Minute,
+				Note: func(string) {},
 			}, load)
 		}
 		interrupt := func(context.Context) error { return errors.New("the load has run") }
@@ -120,7 +126,11 @@ func TestNoBulkImportRunsWithoutAMarker(t *testing.T) {
 		var running sync.WaitGroup
 		var ended atomic.Bool
 		running.Go(func() {
-			_ = mark(7, func(context.Context) error { time.Sleep(5 * time.Second); ended.Store(true); return nil })
+			_ = mark(7, func(context.Context) error {
+				time.Sleep(5 * time.Second)
+				ended.Store(true)
+				return nil
+			})
 		})
 		time.Sleep(time.Second)
 		w.wantText(fmt.Sprint(mark(8, interrupt)), "the load has run")
