@@ -19,7 +19,6 @@ from ._types import Json, Row, Span, encode
 class Attempt(Snapshot):
     """The state that a transaction's function shares with the nested ones. A view has one too."""
 
-    of_view = False
     of_lock = False  # it may write the keys of a lock or election
 
     def __init__(self, keeper: Keeper, version: int = 0, cluster: str = "") -> None:

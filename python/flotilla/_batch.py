@@ -81,9 +81,11 @@ class Part:
         cluster: str,
         clock: RetryClock | None,
         of_lock: bool,
+        of_view: bool,
     ) -> None:
         self.path, self.request, self.writes, self.cluster = path, request, writes, cluster
-        self.timeout, self.queued, self.clock, self.of_lock = timeout, queued, clock, of_lock
+        self.timeout, self.queued, self.clock = timeout, queued, clock
+        self.of_lock, self.of_view = of_lock, of_view
         self.batches: dict[BatchAttempt, int] = {}  # that may still answer, with its index in each
         self.in_doubt: set[object] = set()
         # A large value is not encoded while it waits, since that would double its memory.
@@ -123,6 +125,7 @@ class Part:
             writes=self.writes,
             cluster=self.cluster,
             of_lock=self.of_lock,
+            of_view=self.of_view,
             in_doubt=self.in_doubt,
         )
 
@@ -259,9 +262,9 @@ class BatchAttempt(Call):
         for part in [part for part in self.waiting.values() if part.waiter.done()]:
             del self.waiting[part.batches.pop(self)]
         self._sent = list(self.waiting)
-        self._lock_calls = ",".join(
-            str(i) for i, p in enumerate(self.waiting.values()) if p.of_lock
-        )
+        parts = list(enumerate(self.waiting.values()))
+        self._lock_calls = ",".join(str(i) for i, p in parts if p.of_lock)
+        self._view_calls = ",".join(str(i) for i, p in parts if p.of_view)
         for part in self.waiting.values():
             ms = int(min(max(part.deadline - now, _MIN_SECONDS), 3600) * 1000)
             limit = f',"max_read_bytes":{_MAX_READ_BYTES}' if part.path == "read" else ""

@@ -219,6 +219,7 @@ class Call:
         stream: Makes the call a stream, and ends it.
         cluster: The cluster that has issued the request's versions.
         of_lock: The call is a commit of a lock or election, which alone may write their keys.
+        of_view: The call is the read that chooses a view's snapshot.
         in_doubt: The call's attempts in batches that may be applied. This adds its own.
     """
 
@@ -236,6 +237,7 @@ class Call:
         headers: str = "",
         cluster: str = "",
         of_lock: bool = False,
+        of_view: bool = False,
         in_doubt: set[object] | None = None,
     ) -> None:
         self._body = (request if isinstance(request, str) else to_json(request)).encode()
@@ -244,6 +246,7 @@ class Call:
         if cluster:
             headers += f"Flotilla-Cluster: {cluster}\r\n"
         self._lock_calls = "0" if of_lock else ""  # the indexes of such commits
+        self._view_calls = "0" if of_view else ""  # and of such reads
         self._route, self._path, self._headers = route, path, headers
         self._writes, self._serial, self._stream = writes, serial, stream
         self._timeout, self._deadline = timeout, _clock.now() + timeout
@@ -348,10 +351,11 @@ class Call:
             seconds = min(seconds, self._overdue)
         query = "" if self._stream else f"?timeout={min(max(seconds, 0.01), 3600) * 1000:.0f}ms"
         follows = f"Flotilla-Follows: {own}\r\n" if (own := self._expected[connection]) else ""
+        views = f"Flotilla-View-Calls: {self._view_calls}\r\n" if self._view_calls else ""
         head = (
             f"POST /v1/{self._path}{query} HTTP/1.1\r\nHost: {target.endpoint.authority}\r\n"
             f"Content-Length: {len(self._body)}\r\n{self._route.headers}{self._headers}"
-            f"Flotilla-Lock-Calls: {self._lock_calls or 'none'}\r\n{follows}\r\n"
+            f"Flotilla-Lock-Calls: {self._lock_calls or 'none'}\r\n{views}{follows}\r\n"
         )
         # A large transfer is expensive to repeat, so it may pause for longer.
         extra = min(len(self._body) / _NODE_BYTES_PER_SECOND, self._timeout / 5)

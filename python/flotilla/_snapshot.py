@@ -85,6 +85,8 @@ class Snapshot:
 
     clock: RetryClock | None = None  # of its transaction
     overdue: float | None = None  # see Call; a read in a batch ignores it
+    of_view = False  # the snapshot must have every acknowledged write, whatever is read first
+    _view_token = ""  # if ranges were unavailable when the view began
 
     def __init__(
         self, keeper: Keeper, version: int = 0, cluster: str = "", batcher: Batcher | None = None
@@ -97,6 +99,8 @@ class Snapshot:
     async def read(self, request: Json, max_bytes: int = 0) -> Json:
         if self.version:
             request = {**request, "snapshot": str(self.version)}
+            if self._view_token:
+                request["view_token"] = self._view_token
         page = await self.keeper.transport.read(
             request,
             max_bytes,
@@ -104,8 +108,10 @@ class Snapshot:
             batcher=self._batcher,
             clock=self.clock,
             overdue=self.overdue,
+            of_view=self.of_view and not self.version,
         )
         self.cluster = self.cluster or page["cluster"]
+        self._view_token = self._view_token or page.get("view_token", "")
         self.version = int(page["snapshot"])
         return page
 

@@ -367,9 +367,8 @@ async def _retry(
             attempt.succeeded = True
             return result
         except Conflict as conflict:
-            # However slow a read-only function is, it gets the attempt that cannot conflict.
-            verified = conflict.snapshot and attempts == 1
-            if not committing or (clock.now() >= deadline and not verified):
+            # A read-only function goes on: each snapshot covers more keys than the one before.
+            if not committing or (clock.now() >= deadline and not conflict.snapshot):
                 raise
             log.debug("attempt %d of a transaction has conflicted: %s", attempts, conflict)
             if conflict.retry_token:  # a repeated request gets none

@@ -84,6 +84,7 @@ class Transport:
         headers: str = "",
         cluster: str = "",
         of_lock: bool = False,
+        of_view: bool = False,
         lane: Lane = "call",
         batcher: Batcher | None = None,
         clock: RetryClock | None = None,
@@ -107,7 +108,7 @@ class Transport:
                 lone, batcher = batcher, None
                 lone.calls += 1
         if batcher:
-            part = Part(path, request, seconds, queued, writes, cluster, clock, of_lock)
+            part = Part(path, request, seconds, queued, writes, cluster, clock, of_lock, of_view)
             if in_doubt is not None:
                 part.in_doubt = in_doubt
             response = await batcher.call(part)
@@ -127,6 +128,7 @@ class Transport:
                     headers=headers,
                     cluster=cluster,
                     of_lock=of_lock,
+                    of_view=of_view,
                     in_doubt=in_doubt,
                 )
             finally:
@@ -174,6 +176,7 @@ class Transport:
         batcher: Batcher | None = None,
         clock: RetryClock | None = None,
         overdue: float | None = None,
+        of_view: bool = False,
     ) -> Json:
         asked = _clock.now()
         headers = f"Flotilla-Max-Bytes: {max_bytes}\r\n" if max_bytes else ""
@@ -183,6 +186,7 @@ class Transport:
             timeout=timeout,
             headers=headers,
             cluster=cluster,
+            of_view=of_view,
             overdue=overdue and min(overdue, self.timeout / 2),
             lane=read_lane.get(),
             batcher=batcher,

@@ -91,8 +91,10 @@ class Batch implements Listener {
       return `{"${path}":${body},"timeout_ms":${ms}${limit}}`;
     });
     const body = `{"calls":[${calls.join(",")}]}`;
-    const lockCalls = parts.flatMap(({ call }, index) => (call.request.ofLock ? [index] : []));
-    const outgoing = { path: "batch" as const, body, timeoutMs, stallMs, cluster, lockCalls };
+    const indexes = (kind: "ofLock" | "ofView"): number[] =>
+      parts.flatMap(({ call }, index) => (call.request[kind] ? [index] : []));
+    const kinds = { lockCalls: indexes("ofLock"), viewCalls: indexes("ofView") };
+    const outgoing = { path: "batch" as const, body, timeoutMs, stallMs, cluster, ...kinds };
     this.exchange = new Exchange(pipeline.route, target, outgoing, this);
     this.waiting = new Map(parts.entries());
     [this.uploading, this.#unanswered] = [body.length, parts.length];

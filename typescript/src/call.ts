@@ -38,6 +38,8 @@ export interface Request {
   writes?: boolean | undefined;
   /** It is a lock's or an election's own commit. */
   ofLock: boolean;
+  /** It is the read that chooses a view's snapshot. */
+  ofView?: boolean | undefined;
   /** Nodes end each attempt before the next one starts. */
   serial?: boolean | undefined;
   maxBytes?: number | undefined;
@@ -216,7 +218,7 @@ export class Call {
 
   #send(slot: Semaphore): void {
     this.#slot = slot;
-    const { path, body, cluster, maxBytes, stream, serial, ofLock } = this.request;
+    const { path, body, cluster, maxBytes, stream, serial, ofLock, ofView } = this.request;
     const timeoutMs = this.begin();
     const stallMs = this.overdueMs * (serial ? 1.1 : 1);
     const outgoing = {
@@ -225,6 +227,7 @@ export class Call {
       cluster,
       maxBytes,
       lockCalls: ofLock ? [0] : [],
+      viewCalls: ofView ? [0] : [],
       stallMs,
       timeoutMs: stream ? undefined : timeoutMs,
     };

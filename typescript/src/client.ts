@@ -183,8 +183,7 @@ export class Client {
 
   /**
    * Deletes a prefix, or a part of it whose two sides are given. It is not atomic, and outlasts the
-   * timeout while it makes progress. The result is the number of keys that its last attempt has
-   * deleted.
+   * timeout while it makes progress. The result is the number of deleted keys.
    */
   async deleteRange(prefix: Data, ...rest: [options?: types.DeleteRangeOptions]): Promise<number> {
     const span = spanToDelete(prefix, rest);
@@ -227,8 +226,8 @@ export class Client {
   }
 
   /**
-   * Runs a function once, with reads from one snapshot. It never delays a writer. After its first
-   * read, it may miss a write that was acknowledged just before the call.
+   * Runs a function once, with reads from one snapshot. The snapshot has every write that was
+   * acknowledged before the call, and no writer is delayed.
    */
   async view<T>(
     run: (view: types.View) => T | PromiseLike<T>,
@@ -237,6 +236,7 @@ export class Client {
     checkFunction(run);
     checkOptions(options, accepted.get);
     const attempt = new Attempt(this.#keeper, this.#contextOf(options), options.snapshot);
+    attempt.ofView = true;
     try {
       throwIfAborted(attempt.context.scope);
       return checkResult(await this.#host(async () => run(new View(attempt))));

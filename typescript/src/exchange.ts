@@ -45,6 +45,8 @@ export interface Outgoing {
   maxBytes?: number | undefined;
   /** The indexes of the commits that are a lock's or an election's own. */
   lockCalls: number[];
+  /** The indexes of the reads that choose a view's snapshot. */
+  viewCalls: number[];
 }
 
 export class Exchange {
@@ -172,7 +174,7 @@ export class Exchange {
   }
 
   #send(): void {
-    const { path, body, timeoutMs, cluster, maxBytes, lockCalls } = this.outgoing;
+    const { path, body, timeoutMs, cluster, maxBytes, lockCalls, viewCalls } = this.outgoing;
     const { authorization } = this.route.credentials;
     const headers: http.OutgoingHttpHeaders = {
       "Content-Type": "application/json",
@@ -183,6 +185,7 @@ export class Exchange {
     if (authorization) headers.Authorization = authorization;
     if (cluster) headers["Flotilla-Cluster"] = cluster;
     if (this.#expectedCluster) headers["Flotilla-Follows"] = this.#expectedCluster;
+    if (viewCalls.length > 0) headers["Flotilla-View-Calls"] = viewCalls.join(",");
     if (maxBytes) headers["Flotilla-Max-Bytes"] = maxBytes;
     const url = timeoutMs === undefined ? `/v1/${path}` : `/v1/${path}?timeout=${timeoutMs}ms`;
     const request = (this.#request = this.target.request("POST", url, headers));

@@ -39,7 +39,7 @@ export class Retrier {
     let retry: Retry = { token: "", snapshot: 0n, cluster: "" };
     const releases: Release[] = [];
     try {
-      for (let attempts = 1; ; attempts++) {
+      for (;;) {
         throwIfAborted(scope);
         const admitted = releases.length > 0;
         const context = { scope, lane: admitted ? ("retry" as const) : undefined };
@@ -51,8 +51,8 @@ export class Retrier {
           return outcome.result;
         }
         const next = outcome.conflict.retry;
-        // However slow a function without writes is, it gets the attempt that cannot conflict.
-        if (now() >= deadline && !(next.snapshot && attempts === 1)) throw outcome.conflict;
+        // A function without writes goes on: each snapshot covers more keys than the one before.
+        if (now() >= deadline && !next.snapshot) throw outcome.conflict;
         // A repeated request gets no token.
         retry = next.token ? next : { ...retry, snapshot: next.snapshot };
         if (retry.snapshot || admitted) continue;

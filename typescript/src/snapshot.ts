@@ -96,8 +96,12 @@ export class Snapshot {
   /** The request of the only scan that reads this snapshot, if there is one. */
   nextPage: ReadRequest | undefined;
   usedAt = 0;
+  /** It must have every acknowledged write, whatever is read first. */
+  ofView = false;
   /** It has read the keys that a watch would continue. */
   protected hasPosition = false;
+  /** Set if ranges were unavailable when the view began. */
+  #viewToken: string | undefined;
 
   constructor(
     readonly keeper: Keeper,
@@ -124,9 +128,11 @@ export class Snapshot {
     maxBytes?: number,
   ): Promise<Responses["read"]> {
     if (this.version) request.snapshot = String(this.version);
-    const options = { maxBytes, cluster: this.cluster };
+    if (this.#viewToken) request.view_token = this.#viewToken;
+    const options = { maxBytes, cluster: this.cluster, ofView: this.ofView && !this.version };
     const { message, exchange } = await this.keeper.transport.read(context, request, options);
     this.cluster ||= exchange.cluster;
+    this.#viewToken ??= message.view_token;
     this.version = BigInt(message.snapshot);
     return message;
   }

@@ -113,6 +113,7 @@ export class Transport {
       cluster: options.cluster ?? "",
       writes: options.writes,
       ofLock,
+      ofView: options.ofView,
       serial: options.serial,
       maxBytes: options.maxBytes,
       lane: this.#lanes[lane],

@@ -22,6 +22,7 @@ export interface ReadRequest {
   reverse?: boolean;
   keys_only?: boolean;
   cursor?: string;
+  view_token?: string;
 }
 
 export interface Condition {
@@ -78,7 +79,7 @@ export interface BatchResult {
 
 /** The response of each route. */
 export interface Responses {
-  read: { rows: Row[]; snapshot: string; cursor: string };
+  read: { rows: Row[]; snapshot: string; cursor: string; view_token?: string };
   commit: { version: string };
   batch: { results: BatchResult[] };
   watch: { events: (Row & { deleted: boolean })[]; version: string };
