@@ -284,7 +284,9 @@ func (x *Row) GetExpiresMs() uint64 {
 }
 
 // ReadRequest asks for at most 10,000 keys and spans. Without a snapshot, the response is strictly
-// serializable: it was the current state at some moment during the call.
+// serializable: it was the current state at some moment during the call. Its later pages have every
+// write that was acknowledged before the call. For a snapshot that has those in all keys, begin a
+// view: send the header Flotilla-View-Calls: 0, or the indexes of such reads in a batch.
 type ReadRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Keys  [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
@@ -301,7 +303,9 @@ type ReadRequest struct {
 	Cursor string `protobuf:"bytes,7,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Ends the response after about this many bytes, if that is less than 1 MiB. Over HTTP, the
 	// header Flotilla-Max-Bytes does the same, and nodes that lack this field ignore it.
-	MaxBytes      uint32 `protobuf:"varint,8,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	MaxBytes uint32 `protobuf:"varint,8,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// From the response that has chosen the snapshot, if that had one.
+	ViewToken     string `protobuf:"bytes,9,opt,name=view_token,json=viewToken,proto3" json:"view_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -392,15 +396,25 @@ func (x *ReadRequest) GetMaxBytes() uint32 {
 	return 0
 }
 
+func (x *ReadRequest) GetViewToken() string {
+	if x != nil {
+		return x.ViewToken
+	}
+	return ""
+}
+
 type ReadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The keys that exist, in the order of the request, followed by the rows of each span.
 	Rows []*Row `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
 	// The version at which the rows were read. Later writes to what was read have higher versions.
-	// Later writes to other keys may not, because the nodes' clocks differ.
+	// Only a view's snapshot is certain to have the earlier writes to other keys.
 	Snapshot uint64 `protobuf:"varint,2,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	// Set if more rows may follow.
-	Cursor        string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	Cursor string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Set if a view has begun while some ranges were unavailable. Send it with the view's other reads,
+	// which then fail instead of missing a write to those ranges.
+	ViewToken     *string `protobuf:"bytes,4,opt,name=view_token,json=viewToken,proto3,oneof" json:"view_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -452,6 +466,13 @@ func (x *ReadResponse) GetSnapshot() uint64 {
 func (x *ReadResponse) GetCursor() string {
 	if x != nil {
 		return x.Cursor
+	}
+	return ""
+}
+
+func (x *ReadResponse) GetViewToken() string {
+	if x != nil && x.ViewToken != nil {
+		return *x.ViewToken
 	}
 	return ""
 }
@@ -1791,7 +1812,7 @@ type Error struct {
 	// With CONFLICT: to be sent with the next attempt's commit. It may be empty.
 	RetryToken string `protobuf:"bytes,5,opt,name=retry_token,json=retryToken,proto3" json:"retry_token,omitempty"`
 	// With the CONFLICT of a commit without writes: the snapshot for the next attempt, or 0. The node
-	// has verified it for what was read. If that attempt reads the same, and commits with retry_token
+	// has checked it for what was read. If that attempt reads the same, and commits with retry_token
 	// and no writes, it cannot conflict. Nothing is reserved meanwhile.
 	Snapshot      uint64 `protobuf:"varint,6,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1884,7 +1905,7 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x04 \x01(\x04R\texpiresMs\"\xe8\x01\n" +
+	"expires_ms\x18\x04 \x01(\x04R\texpiresMs\"\x87\x02\n" +
 	"\vReadRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12'\n" +
 	"\x05spans\x18\x02 \x03(\v2\x11.flotilla.v1.SpanR\x05spans\x12\x1a\n" +
@@ -1893,11 +1914,16 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\areverse\x18\x05 \x01(\bR\areverse\x12\x1b\n" +
 	"\tkeys_only\x18\x06 \x01(\bR\bkeysOnly\x12\x16\n" +
 	"\x06cursor\x18\a \x01(\tR\x06cursor\x12\x1b\n" +
-	"\tmax_bytes\x18\b \x01(\rR\bmaxBytes\"h\n" +
+	"\tmax_bytes\x18\b \x01(\rR\bmaxBytes\x12\x1d\n" +
+	"\n" +
+	"view_token\x18\t \x01(\tR\tviewToken\"\x9b\x01\n" +
 	"\fReadResponse\x12$\n" +
 	"\x04rows\x18\x01 \x03(\v2\x10.flotilla.v1.RowR\x04rows\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\x12\x16\n" +
-	"\x06cursor\x18\x03 \x01(\tR\x06cursor\"\xda\x02\n" +
+	"\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\"\n" +
+	"\n" +
+	"view_token\x18\x04 \x01(\tH\x00R\tviewToken\x88\x01\x01B\r\n" +
+	"\v_view_token\"\xda\x02\n" +
 	"\rCommitRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\tR\trequestId\x12\x16\n" +
@@ -2110,6 +2136,7 @@ func file_proto_apipb_flotilla_proto_init() {
 	if File_proto_apipb_flotilla_proto != nil {
 		return
 	}
+	file_proto_apipb_flotilla_proto_msgTypes[3].OneofWrappers = []any{}
 	file_proto_apipb_flotilla_proto_msgTypes[5].OneofWrappers = []any{
 		(*Condition_Exists)(nil),
 		(*Condition_Version)(nil),

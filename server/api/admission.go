@@ -2,6 +2,7 @@ package api
 
 import (
 	"net"
+	"sync/atomic"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -14,11 +15,13 @@ import (
 type connection struct {
 	memory    *membudget.Conn
 	anonymous admission.Caller // for calls without a user
+	// paged is set if the last first page with a limit has needed a cursor; see call.firstPage.
+	paged atomic.Bool
 }
 
 // connect implements muxport.Port.Connect.
 func (s *Server) connect(conn net.Conn) (state any, closed func()) {
-	c := &connection{s.cfg.Memory.ConnAt(conn.LocalAddr()), s.cfg.Port.Connect("")}
+	c := &connection{memory: s.cfg.Memory.ConnAt(conn.LocalAddr()), anonymous: s.cfg.Port.Connect("")}
 	return c, func() { s.cfg.Port.Scheduler.Leave(c.anonymous.Tenant()) }
 }
 

@@ -112,7 +112,7 @@ func (b *batchRun) start(c *call, requests []*apipb.BatchCall) {
 	for i, request := range requests {
 		requests[i] = nil // the request's memory is released with its call
 		part, err := c.admitPart(b.ctx, request)
-		part.locks, part.inBatchAt = c.locks, i
+		part.locks, part.views, part.inBatchAt = c.locks, c.views, i
 		if err = cmp.Or(c.malformed[i], err); err != nil {
 			data := part.encodeResult(b.out, i, outcome{err: err})
 			b.small.Add(len(data)) // waiting would block the sender too

@@ -32,7 +32,7 @@ func (c *call) shares(r *apipb.BatchCall) (request kv.Request, ok bool) {
 	read, commit := r.GetRead(), r.GetCommit()
 	var key []byte
 	switch {
-	case c.needsTurn || !c.s.isOpen():
+	case c.needsTurn || !c.s.isOpen() || c.beginsView() || read.GetViewToken() != "":
 		return request, false
 	case len(read.GetKeys()) == 1 && len(read.Spans) == 0 && read.Cursor == "" && read.Snapshot == 0:
 		key = read.Keys[0]

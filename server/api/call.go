@@ -90,7 +90,8 @@ type call struct {
 	needsTurn    bool // it is a large call of a batch; see membudget.Claim.BeginExecution
 
 	locks     lockCalls
-	inBatchAt int // its index in its batch
+	views     []int // the reads of its request that begin a view; see viewCallsHeader
+	inBatchAt int   // its index in its batch
 
 	// overwrittenKeys is the value of overwrittenKeysHeader, if the response has it.
 	overwrittenKeys string

@@ -106,6 +106,9 @@ func (c *call) runGRPC(stream grpc.ServerStream) error {
 	if err == nil {
 		err = c.noteLockCalls(metadata.ValueFromIncomingContext(c.ctx, lockCallsKey))
 	}
+	if err == nil {
+		err = c.noteViewCalls(metadata.ValueFromIncomingContext(c.ctx, viewCallsKey))
+	}
 	if err != nil {
 		return err
 	}

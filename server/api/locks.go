@@ -28,21 +28,28 @@ type lockCalls struct {
 }
 
 // noteLockCalls takes the values of a request's lockCallsHeader.
-func (c *call) noteLockCalls(values []string) error {
+func (c *call) noteLockCalls(values []string) (err error) {
+	c.locks.declared = len(values) > 0
+	c.locks.indexes, err = parseIndexes(lockCallsHeader, values)
+	return err
+}
+
+// parseIndexes returns the calls that the values of a header list, in ascending order.
+func parseIndexes(header string, values []string) (indexes []int, _ error) {
 	for _, v := range values {
-		if c.locks.declared = true; v == "none" {
+		if v == "none" {
 			continue
 		}
 		for text := range strings.SplitSeq(v, ",") {
 			i, err := strconv.Atoi(strings.TrimSpace(text))
-			if err != nil || i < 0 || i >= maxBatchCalls || len(c.locks.indexes) == maxBatchCalls {
-				return invalidf("%s is %.80q: give none, or the indexes of calls, such as 0,3", lockCallsHeader, v)
+			if err != nil || i < 0 || i >= maxBatchCalls || len(indexes) == maxBatchCalls {
+				return nil, invalidf("%s is %.80q: give none, or the indexes of calls, such as 0,3", header, v)
 			}
-			c.locks.indexes = append(c.locks.indexes, i)
+			indexes = append(indexes, i)
 		}
 	}
-	slices.Sort(c.locks.indexes)
-	return nil
+	slices.Sort(indexes)
+	return indexes, nil
 }
 
 // reveal reports whether a span includes the keys of locks, even if it is not kv.WithinLock. A lock

@@ -25,7 +25,7 @@ type meteredEnv struct {
 	fetched int
 	// grouping makes Do and DoAll refuse several values that exceed maxGroupBytes together.
 	grouping bool
-	// held, if set, limits the history that scans hold; see call.holdOwnSpan.
+	// held, if set, limits the history that scans hold; see call.readPage.
 	held kv.Check
 	// maxBytes, if not 0, makes Do fail and set oversized instead of fetching a larger value.
 	maxBytes  int

@@ -2,9 +2,12 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/binary"
+	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/encoding/protowire"
 
@@ -14,9 +17,9 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// Cursors and retry tokens are three numbers and some keys, with a checksum that also covers what
+// Cursors and tokens are three numbers and some keys, with a checksum that also covers what
 // they are for. The checksum detects mistakes, and is no secret. A caller who forges a token gains
-// nothing, because its snapshot and its keys are checked like those of any request. Verified
+// nothing, because its snapshot and its keys are checked like those of any request. Current
 // spans only spare its own read-only commit the validation.
 
 const (
@@ -77,6 +80,10 @@ func decodeToken(cluster uint64, purpose []byte, text string) (t token, ok bool)
 
 const retryPurpose = "retry"
 
+// agePrefix begins the last key of a retry token with a ticket, and the transaction's age follows.
+// The previous release accepts no other field. It takes this for a reserved key, which is harmless.
+const agePrefix = string(rune(kv.UserPrefix)) + "\xff\xffage"
+
 func (s *Server) encodeRetry(r plumbing.Retry) string {
 	t := token{numbers: [3]uint64{r.Ticket, uint64(r.Conflicts), uint64(r.Timeouts)}}
 	if r.Snapshot != 0 {
@@ -87,6 +94,9 @@ func (s *Server) encodeRetry(r plumbing.Retry) string {
 		if size+len(key) <= maxTokenKeyBytes {
 			t.keys, size = append(t.keys, key), size+len(key)
 		}
+	}
+	if r.Ticket != 0 {
+		t.keys = append(t.keys, binary.BigEndian.AppendUint64([]byte(agePrefix), uint64(r.Age)))
 	}
 	return s.encodeToken([]byte(retryPurpose), t)
 }
@@ -105,12 +115,17 @@ func (s *Server) decodeRetry(text string) (r plumbing.Retry, err error) {
 	if !ok {
 		return r, invalidf("retry_token was altered, or is from another cluster: send it as the conflict returned it, or omit it")
 	}
+	if last := len(t.keys) - 1; last >= 0 {
+		if age, found := bytes.CutPrefix(t.keys[last], []byte(agePrefix)); found && len(age) == 8 {
+			r.Age, t.keys = hlc.Timestamp(binary.BigEndian.Uint64(age)), t.keys[:last]
+		}
+	}
 	r.Ticket, r.Reserved = t.numbers[0], t.keys
 	r.Conflicts, r.Timeouts = int(min(t.numbers[1], maxCount)), int(min(t.numbers[2], maxCount))
 	return r, nil
 }
 
-// encodeVerified encodes a verified snapshot as the only key of a token without a ticket.
+// encodeVerified encodes a checked snapshot as the only key of a token without a ticket.
 func encodeVerified(r plumbing.Retry) []byte {
 	b := protowire.AppendVarint(kv.UserKey(nil, nil), uint64(r.Snapshot))
 	for _, span := range r.Current {
@@ -144,6 +159,8 @@ type position struct {
 	snapshot uint64
 	index    int    // in the request's keys, followed by its spans
 	last     []byte // the last row that was returned from that span, if any
+	// uncovered has the spans in which the snapshot may lack a write; see call.collectClocks.
+	uncovered []kv.Check
 }
 
 // cursorPurpose ties a cursor to the keys, spans and order of its request.
@@ -156,17 +173,28 @@ func (s *Server) encodeCursor(r *apipb.ReadRequest, p position) string {
 	if p.last != nil {
 		t.keys = [][]byte{p.last}
 	}
+	if len(p.uncovered) > 0 {
+		return s.encodeToken(cursorPurpose(r), t) + "." + s.encodeUncovered(p)
+	}
 	return s.encodeToken(cursorPurpose(r), t)
 }
 
 // startOf returns the position at which a request starts.
-func (c *call) startOf(r *apipb.ReadRequest) (position, error) {
-	if r.Cursor == "" {
-		return position{snapshot: r.Snapshot}, nil
+func (c *call) startOf(r *apipb.ReadRequest) (p position, err error) {
+	cursor, uncovered, _ := strings.Cut(r.Cursor, ".")
+	if p.snapshot = r.Snapshot; r.Cursor != "" {
+		p, err = c.decodeCursor(r, cursor)
 	}
-	t, ok := decodeToken(c.s.cfg.Cluster, cursorPurpose(r), r.Cursor)
+	if text := cmp.Or(r.ViewToken, uncovered); err == nil && text != "" {
+		p.uncovered, err = c.decodeUncovered(text, p.snapshot)
+	}
+	return p, err
+}
+
+func (c *call) decodeCursor(r *apipb.ReadRequest, cursor string) (position, error) {
+	t, ok := decodeToken(c.s.cfg.Cluster, cursorPurpose(r), cursor)
 	if !ok {
-		if _, intact := decodeToken(t.numbers[2], cursorPurpose(r), r.Cursor); intact || c.foreign {
+		if _, intact := decodeToken(t.numbers[2], cursorPurpose(r), cursor); intact || c.foreign {
 			return position{}, errForeign(apipb.Code_VERSION_TOO_OLD)
 		}
 	}
@@ -178,4 +206,38 @@ func (c *call) startOf(r *apipb.ReadRequest) (position, error) {
 		return p, invalidf("the cursor was altered, or belongs to another read: send it with the keys, spans, order and snapshot of the read that returned it")
 	}
 	return p, nil
+}
+
+const (
+	uncoveredPurpose = "view"
+	// These keep a cursor small enough for a URL. Wider spans only cause more confirmations.
+	maxUncoveredSpans, maxUncoveredKeyBytes = 32, 48
+)
+
+// encodeUncovered returns a view token, for sorted spans.
+func (s *Server) encodeUncovered(p position) string {
+	t := token{numbers: [3]uint64{p.snapshot}}
+	for spans := range slices.Chunk(p.uncovered, (len(p.uncovered)-1)/maxUncoveredSpans+1) {
+		span := hullOf(spans)
+		if len(span.End) > maxUncoveredKeyBytes {
+			span.End = kv.PrefixEnd(span.End[:maxUncoveredKeyBytes])
+		}
+		t.keys = append(t.keys, span.Key[:min(len(span.Key), maxUncoveredKeyBytes)], span.End)
+	}
+	return s.encodeToken([]byte(uncoveredPurpose), t)
+}
+
+func (c *call) decodeUncovered(text string, snapshot uint64) (spans []kv.Check, _ error) {
+	t, ok := decodeToken(c.s.cfg.Cluster, []byte(uncoveredPurpose), text)
+	if c.foreign {
+		return nil, errForeign(apipb.Code_VERSION_TOO_OLD)
+	}
+	if !ok || t.numbers[0] != snapshot || snapshot == 0 || len(t.keys)%2 != 0 ||
+		len(t.keys) > 2*maxUncoveredSpans {
+		return nil, invalidf("view_token or the cursor was altered, or belongs to another snapshot: send it as the read returned it, with that read's snapshot")
+	}
+	for bounds := range slices.Chunk(t.keys, 2) {
+		spans = append(spans, kv.Check{Key: bounds[0], End: bounds[1]})
+	}
+	return spans, nil
 }
