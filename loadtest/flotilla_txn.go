@@ -29,17 +29,14 @@ func (f *Flotilla) Transact(
 	})
 }
 
-// GetAll reads the keys in a transaction.
+// GetAll reads the keys from one snapshot.
 func (f *Flotilla) GetAll(ctx context.Context, keys [][]byte) (found int, err error) {
-	err = f.Transact(ctx, keys, func(values [][]byte) ([][]byte, error) {
-		found = 0
-		for _, v := range values {
-			if v != nil {
-				found++
-			}
+	results, err := f.client().GetAll(ctx, keys...)
+	for i := range results {
+		if results[i].Version != 0 {
+			found++
 		}
-		return nil, nil
-	})
+	}
 	return found, err
 }
 

@@ -23,7 +23,7 @@ type Interactive interface {
 	Store
 	// Update runs f as a serializable transaction, and again after a conflict.
 	Update(ctx context.Context, f func(Tx) error) error
-	// View runs f once on one snapshot, which is current for its first read.
+	// View runs f once on one snapshot.
 	View(ctx context.Context, f func(Reader) error) error
 }
 

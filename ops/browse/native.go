@@ -3,6 +3,7 @@ package browse
 import (
 	"context"
 	"errors"
+	"iter"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -25,7 +26,7 @@ const (
 type native struct {
 	c            *client.Client
 	admin, stale bool
-	snapshot     uint64 // of scans; 0 before the first
+	view         ops.View // of scans; nil before the first
 }
 
 func nativeEntry(key, value []byte, v client.Version, expires time.Time) Entry {
@@ -41,8 +42,7 @@ func eventEntry(e client.Event) Entry {
 	return entry
 }
 
-// now asks only the key's leader. A scan that chose its own snapshot would ask every leader in its
-// span. The price is that a listing may miss another client's writes from within the clock offset.
+// now returns a snapshot that is current for one key.
 func (n *native) now(ctx context.Context, key []byte) (uint64, error) {
 	var at client.Version
 	end := append(key[:len(key):len(key)], 0)
@@ -54,18 +54,26 @@ func (n *native) now(ctx context.Context, key []byte) (uint64, error) {
 	return uint64(at), nil
 }
 
+// scan reads from a view's snapshot, which all scans of a listing share. A scan that chose its own
+// would need every range of its span, and might hold their writers.
 func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []Entry, err error) {
-	at := client.Stale(staleness)
-	if !n.stale {
-		if n.snapshot == 0 {
-			if n.snapshot, err = n.now(ctx, start); err != nil {
-				return nil, err
-			}
-		}
-		at = client.AtVersion(client.Version(n.snapshot))
+	opts := []client.ScanOption{client.KeysOnly(), client.WithLimit(limit), ops.WithLockKeys()}
+	if n.stale {
+		return entriesOf(n.c.Scan(ctx, start, end, append(opts, client.Stale(staleness))...))
 	}
-	rows := n.c.Scan(ctx, start, end, at, client.KeysOnly(), client.WithLimit(limit),
-		ops.WithLockKeys())
+	if n.view == nil {
+		if n.view, err = ops.NewView(ctx, n.c); err != nil {
+			return nil, err
+		}
+	}
+	err = n.view(ctx, func(r client.Reader) (err error) {
+		all, err = entriesOf(r.Scan(start, end, opts...))
+		return err
+	})
+	return all, err
+}
+
+func entriesOf(rows iter.Seq2[client.KeyValue, error]) (all []Entry, _ error) {
 	for row, err := range rows {
 		if err != nil {
 			return nil, err

@@ -139,9 +139,8 @@ func joinTruncated(all []string) string {
 // readAhead reads keys concurrently, and returns a function that gives the result for each.
 //
 // A script may get a flag and then the data that was written before it, so no key may be read at an
-// earlier time than the one before it. Current values therefore come from one transaction. It is
-// not retried, because a retry would reserve busy keys and delay their writers. After a conflict,
-// an error or the timeout, the function gets each key when it is called, so that the keys before a
+// earlier time than the one before it. Current values therefore come from one snapshot. After an
+// error or the timeout, the function gets each key when it is called, so that the keys before a
 // failure are still printed.
 func readAhead(
 	ctx context.Context, c *client.Client, keys [][]byte, opts []client.GetOption,
@@ -151,27 +150,22 @@ func readAhead(
 	defer cancel()
 	var results []client.Result
 	var errs []error
-	readAll := func(get func(key []byte) (client.Result, error)) error {
-		results, errs = inParallel(keys, get)
-		for _, err := range errs {
-			if err != nil && !errors.Is(err, client.ErrNotFound) {
-				return err
-			}
-		}
-		return nil
-	}
-	var err error
 	if len(opts) == 0 {
-		tx := c.Begin(ahead)
-		defer tx.Rollback()
-		if err = readAll(tx.Get); err == nil {
-			err = tx.Commit()
-		}
+		var err error
+		results, err = c.GetAll(ahead, keys...)
+		errs = []error{err}
 	} else {
-		err = readAll(func(key []byte) (client.Result, error) { return c.Get(ahead, key, opts...) })
+		results, errs = inParallel(keys,
+			func(key []byte) (client.Result, error) { return c.Get(ahead, key, opts...) })
 	}
-	if err != nil {
+	failed := func(err error) bool { return err != nil && !errors.Is(err, client.ErrNotFound) }
+	if slices.ContainsFunc(errs, failed) {
 		return func(i int) (client.Result, error) { return c.Get(ctx, keys[i], opts...) }
 	}
-	return func(i int) (client.Result, error) { return results[i], errs[i] }
+	return func(i int) (client.Result, error) {
+		if results[i].Version == 0 {
+			return results[i], client.ErrNotFound
+		}
+		return results[i], nil
+	}
 }

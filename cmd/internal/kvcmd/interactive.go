@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"errors"
-	"sync"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
@@ -12,44 +11,20 @@ import (
 	"github.com/flotilla-kv/flotilla/cmd/internal/txnscript"
 )
 
-// Transaction is an interactive transaction of flotilla shell. It keeps the function of one
-// Client.Txn call open until the user commits or rolls back.
+// Transaction is an interactive transaction of flotilla shell. It is never retried, because the
+// user has chosen its writes after seeing its reads.
 type Transaction struct {
 	c       *client.Client
-	tx      *client.Tx
+	tx      *client.Transaction
 	written map[string]bool
-	commit  chan struct{} // closed to commit
 	cancel  context.CancelFunc
-	running sync.WaitGroup // the Txn call
-	err     error          // the result of the Txn call
 }
 
 // Begin starts a transaction. The caller must call Commit or Rollback.
 func Begin(c *client.Client) *Transaction {
 	// The transaction outlives each command, so it has a context of its own.
 	ctx, cancel := context.WithCancel(context.Background())
-	t := &Transaction{c: c, written: map[string]bool{}, commit: make(chan struct{}), cancel: cancel}
-	started := make(chan struct{})
-	t.running.Go(func() {
-		defer cancel()
-		t.err = c.Txn(ctx, func(tx *client.Tx) error {
-			if t.tx != nil {
-				// Txn calls again only if the attempt wrote nothing. The user chose the writes
-				// after seeing values that may have changed, so they must not be replayed.
-				return &client.Error{Verb: "commit", Kind: client.ErrConflict, Detail: "another client changed keys that the transaction uses, or it ran longer than the nodes' --gc-window; nothing was written, and its reads may be outdated: run it again from begin"}
-			}
-			t.tx = tx
-			close(started)
-			select {
-			case <-t.commit:
-				return nil
-			case <-ctx.Done():
-				return ctx.Err()
-			}
-		})
-	})
-	<-started
-	return t
+	return &Transaction{c: c, tx: c.Begin(ctx), written: map[string]bool{}, cancel: cancel}
 }
 
 // Writes returns the number of keys that the transaction writes.
@@ -60,9 +35,11 @@ func (t *Transaction) Commit(ctx context.Context, a *cli.App) error {
 	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
 	defer cancel()
 	defer context.AfterFunc(ctx, t.cancel)()
-	close(t.commit)
-	if t.running.Wait(); t.err != nil {
-		return t.err
+	defer t.cancel()
+	if err := t.tx.Commit(); errors.Is(err, client.ErrConflict) {
+		return &client.Error{Verb: "commit", Kind: client.ErrConflict, Detail: "another client changed keys that the transaction uses, or it ran longer than the nodes' --gc-window; nothing was written, and its reads may be outdated: run it again from begin"}
+	} else if err != nil {
+		return err
 	}
 	return printCommit(a, t.tx.Version())
 }
@@ -70,7 +47,7 @@ func (t *Transaction) Commit(ctx context.Context, a *cli.App) error {
 // Rollback discards the transaction. Its writes have not left the client.
 func (t *Transaction) Rollback() {
 	t.cancel()
-	t.running.Wait()
+	t.tx.Rollback()
 }
 
 // Run executes steps and prints their results. After an error, the caller must call Rollback.
@@ -89,7 +66,7 @@ func (t *Transaction) run(
 	defer timer.Stop()
 	stop := context.AfterFunc(ctx, t.cancel)
 	w, clock := bufio.NewWriter(a.Stdout), a.ClusterClock(t.c)
-	err := txnscript.Run(t.tx, steps, t.written, func(row txnscript.Row) error {
+	err := txnscript.Run(t.tx.Tx, steps, t.written, func(row txnscript.Row) error {
 		timer.Stop() // the output may block
 		defer timer.Reset(a.Timeout)
 		if a.IsJSON() {
