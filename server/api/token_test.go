@@ -13,7 +13,9 @@ import (
 
 func TestARetryTokenKeepsTheAgeOfAWriter(t *testing.T) {
 	s := &Server{}
-	want := plumbing.Retry{Conflicts: 2, Age: 1 << 60, Ticket: 7, Reserved: [][]byte{kv.UserKey(nil, []byte("k"))}}
+	want := plumbing.Retry{
+		Conflicts: 2, Age: 1 << 60, Ticket: 7, Reserved: [][]byte{kv.UserKey(nil, []byte("k"))},
+	}
 	if got, err := s.decodeRetry(s.encodeRetry(want)); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %+v (%v), want %+v", got, err, want)
 	}

@@ -15,7 +15,9 @@ import (
 func against(b *bench) {
 	other, name := b.otherBuild()
 	if slices.Contains(b.parts, "reads") || slices.Contains(b.parts, "writer") {
-		clusters := [2]*apiCluster{b.startAPICluster(b.bin, thisBuild), b.startAPICluster(other, name)}
+		clusters := [2]*apiCluster{
+			b.startAPICluster(b.bin, thisBuild), b.startAPICluster(other, name),
+		}
 		clusters[1].Bin = other
 		if slices.Contains(b.parts, "reads") {
 			b.compareReads(clusters)
@@ -159,7 +161,8 @@ func (b *bench) compareDistant(other, name string) {
 		kept := len(b.cleanups)
 		var stores [2]*store
 		for i, bin := range []string{b.bin, other} {
-			s := b.newFlotilla(bin, "flotilla", fixedRanges()...).tolerateTurns().withMemory(b.nodeMemory())
+			s := b.newFlotilla(bin, "flotilla", fixedRanges()...).tolerateTurns()
+			s.withMemory(b.nodeMemory())
 			if roundTrip > 0 {
 				s.separateNodes(roundTrip)
 			}

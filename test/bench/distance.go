@@ -120,7 +120,9 @@ func relayStream(in net.Conn, to string, delay time.Duration) {
 }
 
 // relayDatagrams sends each datagram for a node from its sender's relay, which then gets the reply.
-func relayDatagrams(relays map[netip.AddrPort]*net.UDPConn, to netip.AddrPort, delay time.Duration) {
+func relayDatagrams(
+	relays map[netip.AddrPort]*net.UDPConn, to netip.AddrPort, delay time.Duration,
+) {
 	for buffer := make([]byte, 64<<10); ; {
 		size, sender, err := relays[to].ReadFromUDPAddrPort(buffer)
 		if err != nil {

@@ -51,7 +51,8 @@ func newApart(t *testing.T, w *World) *apart {
 			r, _ := ops.Call(t.Context(), a.Client(), adminpb.AdminClient.Lookup,
 				&adminpb.LookupRequest{Start: start, Limit: 1})
 			for _, info := range r.GetRanges() {
-				if d := info.GetDescriptor_(); !d.Holds(kv.UserKey(nil, keyA)) || !d.Holds(kv.UserKey(nil, keyZ)) {
+				d := info.GetDescriptor_()
+				if !d.Holds(kv.UserKey(nil, keyA)) || !d.Holds(kv.UserKey(nil, keyZ)) {
 					id = d.GetRangeId()
 				}
 			}
@@ -158,8 +159,10 @@ func (a *apart) readers() map[string]func() string {
 		"a view of a span": view(&apipb.ReadRequest{Spans: []*apipb.Span{{Prefix: keyA}}}),
 		"an empty view":    view(&apipb.ReadRequest{}),
 		"a view in a batch": func() string {
-			call := &apipb.BatchCall{Request: &apipb.BatchCall_Read{Read: &apipb.ReadRequest{Keys: [][]byte{keyA}}}}
-			results, err := batches.Batch(asView(ctx, "1"), &apipb.BatchRequest{Calls: []*apipb.BatchCall{call, call}})
+			read := &apipb.ReadRequest{Keys: [][]byte{keyA}}
+			call := &apipb.BatchCall{Request: &apipb.BatchCall_Read{Read: read}}
+			batch := &apipb.BatchRequest{Calls: []*apipb.BatchCall{call, call}}
+			results, err := batches.Batch(asView(ctx, "1"), batch)
 			for w.check(err); ; {
 				message, err := results.Recv()
 				w.check(err)
@@ -190,7 +193,8 @@ func TestNoReadMissesAWriteThatAFastClockHasDated(t *testing.T) {
 				time.Sleep(17 * time.Millisecond) // to another phase of the nodes' heartbeats
 				value := fmt.Sprint(name, " ", round)
 				version := a.put(keyZ, value)
-				if got := read(); !strings.Contains(got, value) && !strings.Contains(got, fmt.Sprint(uint64(version))) {
+				got := read()
+				if !strings.Contains(got, value) && !strings.Contains(got, fmt.Sprint(uint64(version))) {
 					t.Errorf("%s missed the write of %q: %s", name, value, got)
 				}
 			}

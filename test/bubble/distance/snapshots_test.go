@@ -66,7 +66,8 @@ var _ = register("snapshots",
 		manual: "API: any other first page that needs a cursor, written meanwhile",
 		prepare: func(c *cluster, n int) func() {
 			call := written(func(c *cluster, keys [][]byte) { c.apiPage(keys, 1) })(c, n)
-			_, err := c.api.Read(c.ctx, &apipb.ReadRequest{Spans: []*apipb.Span{{Prefix: []byte("a")}}, Limit: 1})
+			empty := []*apipb.Span{{Prefix: []byte("a")}}
+			_, err := c.api.Read(c.ctx, &apipb.ReadRequest{Spans: empty, Limit: 1})
 			c.must(err)
 			c.wide(n)
 			return call
@@ -94,7 +95,8 @@ func prefixOf(keys [][]byte) []byte { return keys[0][:len("wide0000/")] }
 
 // apiPage reads the first page of the keys of cluster.wide.
 func (c *cluster) apiPage(keys [][]byte, limit uint32) {
-	page, err := c.api.Read(c.ctx, &apipb.ReadRequest{Spans: []*apipb.Span{{Prefix: prefixOf(keys)}}, Limit: limit})
+	spans := []*apipb.Span{{Prefix: prefixOf(keys)}}
+	page, err := c.api.Read(c.ctx, &apipb.ReadRequest{Spans: spans, Limit: limit})
 	c.must(err)
 	c.equal("whether it has a cursor", page.GetCursor() != "", limit > 0)
 }

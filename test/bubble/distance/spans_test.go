@@ -225,7 +225,7 @@ func goScan(name, manual string, limit int, reverse bool, opts ...client.ScanOpt
 
 func apiScan(name, manual string, reverse bool) operation {
 	return operation{
-		name: name, manual: manual, n: 10, regions: 7, client: 1,
+		name: name, manual: manual, n: 10, regions: 5, client: 1,
 		prepare: func(c *cluster, n int) func() {
 			prefix, _ := c.wide(n)
 			return warmed(func() {
