@@ -16,7 +16,7 @@ func apiWriters() []action {
 
 func apiReaders() []action {
 	return []action{
-		{"api read", apiRead}, {"api batch read", apiRead},
+		{"api read", apiRead}, {"api batch read", apiRead}, {"api pages", apiPages}, {"api view", apiView},
 	}
 }
 
