@@ -44,7 +44,7 @@ type operation struct {
 	reads, writes []cell
 	ttls          [historyKeys]ttlChange // what each write does to its key's expiry
 	adds          bool                   // it increments the counter
-	unknown       bool                   // outcome unknown: it may take effect at any later time, or never
+	unknown       bool                   // it may take effect at any later time, or never
 }
 
 // registers is the state of a history's keys.

@@ -179,8 +179,9 @@ func (b *bench) compareDistant(other, name string) {
 				into.add(o.Operation+p99, o.P99)
 			}
 		})
-		t.row(count(int(roundTrip.Milliseconds())), c.medians(throughput), c.ratioWithInterval(throughput),
-			c.medians("readmean"), c.medians("read"+p50), c.medians("read"+p99), c.failures())
+		t.row(count(int(roundTrip.Milliseconds())), c.medians(throughput),
+			c.ratioWithInterval(throughput), c.medians("readmean"), c.medians("read"+p50),
+			c.medians("read"+p99), c.failures())
 		b.cleanUpAfter(kept)
 	}
 }

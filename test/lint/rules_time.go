@@ -15,7 +15,7 @@ func readsTime(dir string) bool {
 			server/members server/metrics server/proxy server/repair client client/clienttest
 			backup/agent backup/restore internal/activity internal/certs internal/ctxtime
 			server/membudget server/muxport internal/netdial
-			test/bench test/bubble test/testcluster test/wait`), dir)
+			test/bench test/bubble test/history test/testcluster test/wait`), dir)
 }
 
 // hasHostRun reports whether s declares Host.Run, which starts the ticker. It is the only file in

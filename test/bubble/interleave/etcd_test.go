@@ -156,7 +156,9 @@ func (w *workload) watchEtcd(ctx context.Context, from uint64, f func([]history.
 	stream, err := pb.NewWatchClient(pick(w.etcdConns)).Watch(ctx)
 	if err == nil {
 		create := &pb.WatchCreateRequest{Key: etcdStart, RangeEnd: etcdEnd, StartRevision: int64(from)}
-		err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
+		err = stream.Send(&pb.WatchRequest{
+			RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create},
+		})
 	}
 	for err == nil {
 		var r *pb.WatchResponse
