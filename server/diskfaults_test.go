@@ -44,7 +44,8 @@ func (r *testNode) corruptValue(t *testing.T, value []byte) {
 
 func TestLeaderWithCorruptTableTransfersLeadershipAndStaysUnhealthy(t *testing.T) {
 	t.Parallel()
-	nodes := startNodes(t, 3)
+	// A repair would stop the node, and remove the table.
+	nodes := startCluster(t, 3, stableLeases, fastPlacement, func(cfg *Config) { cfg.AutoRepair = false })
 	nodes[0].healthy(t, 3, 0)
 	c := nodes[0].open(t)
 	ctx, cancel := context.WithTimeout(t.Context(), wait.Timeout)
