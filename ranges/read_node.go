@@ -7,7 +7,6 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
-	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
@@ -43,19 +42,27 @@ func (n *nodeTimestamp) run(t *Table) {
 		t.pageWithin(n.req.Key, n.req.End, maxNodeTimestampRanges, (*state).leads)
 	n.resume, n.parts = resume, make([]timestampPart, 0, len(leaders)+len(entries))
 	b := &leaseReads{table: t, list: make([]read, 0, len(leaders))}
-	for _, r := range leaders {
-		if n.req.Flags&kv.FlagBrief != 0 && t.hasStalledLocks(r.id) {
-			continue // the other ranges' timestamps would wait for it
-		}
-		if part := n.add(r.descriptor().GetStart(), r.descriptor().GetEnd()); part != nil {
-			req := &kv.Request{Verb: kv.VerbReadTimestamp, Key: part.start, End: part.end}
+	request := func(r *Replica, start, end []byte) {
+		if i := len(n.parts); n.add(start, end) {
+			req := &kv.Request{Verb: kv.VerbReadTimestamp}
+			req.Key, req.End = n.parts[i].start, n.parts[i].end
 			b.list = append(b.list, read{r: r, req: req, done: func(resp *kv.Response) {
 				if resp.Code == kv.CodeOK {
-					part.ts = resp.Timestamp
+					n.parts[i].ts = resp.Timestamp
 				}
 				n.finishOne()
 			}})
 		}
+	}
+	for _, r := range leaders {
+		start := r.descriptor().GetStart()
+		if n.req.Flags&kv.FlagBrief != 0 { // the whole response would wait for a slow lock
+			for _, locked := range t.stalled.slowKeysOf(r.id) {
+				request(r, start, locked.Key)
+				start = locked.End
+			}
+		}
+		request(r, start, r.descriptor().GetEnd())
 	}
 	for _, e := range entries {
 		n.add([]byte(e.Mark.Start()), []byte(e.Mark.End()))
@@ -67,22 +74,15 @@ func (n *nodeTimestamp) run(t *Table) {
 	n.confirmMarks(t, entries, n.parts[len(b.list):])
 }
 
-// hasStalledLocks reports whether a range has locks that wait for an unavailable range.
-func (t *Table) hasStalledLocks(id ids.RangeID) bool {
-	t.stalled.mu.Lock()
-	defer t.stalled.mu.Unlock()
-	return len(t.stalled.awaited[id]) > 0
-}
-
-// add adds the part for a range, or returns nil if it has none of the request's keys.
-func (n *nodeTimestamp) add(start, end []byte) *timestampPart {
+// add adds the part for a span, and reports whether it has any of the request's keys.
+func (n *nodeTimestamp) add(start, end []byte) bool {
 	start = slices.MaxFunc([][]byte{n.req.Key, start}, bytes.Compare)
 	end = slices.MinFunc([][]byte{n.req.End, end}, bytes.Compare)
 	if bytes.Compare(start, end) >= 0 {
-		return nil
+		return false
 	}
 	n.parts = append(n.parts, timestampPart{start: start, end: end})
-	return &n.parts[len(n.parts)-1]
+	return true
 }
 
 func (n *nodeTimestamp) confirmMarks(t *Table, entries []*dormant.Entry, parts []timestampPart) {

@@ -100,6 +100,7 @@ type txns struct {
 	// Brief reservations are refused until the monotonic time briefAfter.
 	briefAfter time.Duration
 	scheduled  bool // the range is queued for Table.CheckTransactions
+	slow       bool // setSlowKeys has published some keys
 }
 
 func (t *txns) empty() bool {
@@ -185,6 +186,7 @@ func (t *txns) clip(d *metapb.RangeDescriptor) {
 func (r *Replica) abandonTxns() {
 	all, records := r.txns.order, r.txns.inOrder()
 	r.setAwaited(nil)
+	r.setSlowKeys(nil)
 	r.txns = txns{}
 	for _, l := range all {
 		if l.list != nil {

@@ -105,6 +105,7 @@ func (r *Replica) checkTxns() {
 	}
 	now := r.table.cfg.Physical.Monotonic()
 	r.setAwaited(t.awaitedRanges(now))
+	r.setSlowKeys(t.slowKeys(now))
 	for _, l := range append([]*locks(nil), t.order...) {
 		if l.list != nil && l.applied && l.endedBy == nil {
 			r.checkLocks(l, now)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/ranges/latch"
 )
 
@@ -21,6 +22,7 @@ import (
 //   - Garbage collection latches a locked key separately (latch.Latches.Narrow).
 //   - Expiry sweeps skip locked keys, and each session expires in its own write.
 //   - Watches of other keys pass the lock after slowLockAge (watch_locks.go).
+//   - So does the collection of clocks for views, which leaves the locked keys uncovered.
 //
 // Consistency checks, recounts, snapshots and membership changes take no latches.
 
@@ -96,6 +98,49 @@ func nameRanges(list []ids.RangeID) string {
 type stalledRanges struct {
 	mu      sync.Mutex
 	awaited map[ids.RangeID][]ids.RangeID
+	slow    map[ids.RangeID][]kv.Check // see txns.slowKeys
+}
+
+// maxSlowSpans limits the result of txns.slowKeys. It joins neighbors if there are more keys.
+const maxSlowSpans = 16
+
+// slowKeys returns sorted spans that cover the keys of the locks older than slowLockAge.
+func (t *txns) slowKeys(now time.Duration) (spans []kv.Check) {
+	var keys []string
+	for _, l := range t.order {
+		if now-l.since > slowLockAge {
+			keys = append(keys, l.w.hold.Keys...)
+		}
+	}
+	slices.Sort(keys)
+	for some := range slices.Chunk(keys, (len(keys)-1)/maxSlowSpans+1) {
+		spans = append(spans, kv.Check{Key: []byte(some[0]), End: []byte(some[len(some)-1] + "\x00")})
+	}
+	return spans
+}
+
+// setSlowKeys publishes a result of txns.slowKeys.
+func (r *Replica) setSlowKeys(spans []kv.Check) {
+	if len(spans) == 0 && !r.txns.slow {
+		return
+	}
+	s := &r.table.stalled
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if r.txns.slow = len(spans) > 0; !r.txns.slow {
+		delete(s.slow, r.id)
+		return
+	}
+	if s.slow == nil {
+		s.slow = make(map[ids.RangeID][]kv.Check)
+	}
+	s.slow[r.id] = spans
+}
+
+func (s *stalledRanges) slowKeysOf(id ids.RangeID) []kv.Check {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.slow[id]
 }
 
 // awaitedRanges returns the ranges that keep the resolver from ending old locks, sorted.

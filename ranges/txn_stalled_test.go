@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -162,4 +163,41 @@ func TestResolvedLocksDoNotAccumulateBehindAStalledLock(t *testing.T) {
 	if txns := &n.table.replica(p.left).txns; len(txns.order) != 1 || txns.lowest() != stalled {
 		t.Errorf("%d lock requests from %d on, want 1 at %d", len(txns.order), txns.lowest(), stalled)
 	}
+}
+
+// A lock may become a version above every local timestamp, if another range has a faster clock.
+func TestAViewsCoverageAwaitsALockOrOmitsOnlyItsKey(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, func(c *Config) { c.ResolveTxn = func(a AbandonedTxn) { a.Awaits(9) } })
+	n := p.leader(p.left)
+	request := func() *kv.Request {
+		return &kv.Request{Verb: kv.VerbNodeTimestamp, Flags: kv.FlagBrief, Key: key("a"), End: key("e")}
+	}
+	want := func(resp *kv.Response, atLeast hlc.Timestamp, bounds ...string) {
+		t.Helper()
+		var got []string
+		for _, s := range resp.Spans() {
+			got = append(got, string(s.Key[1:]), string(s.End[1:]))
+		}
+		if !slices.Equal(got, bounds) || resp.Timestamp < atLeast {
+			t.Errorf("covered %q at %v, want %q at %v or later", got, resp.Timestamp, bounds, atLeast)
+		}
+	}
+	at := n.do(p.lockRequest("b", "one", 0)).Timestamp + hlc.New(100, 0)
+	waiting := n.start(request())
+	p.runUntilIdle()
+	wantCode(t, n.do(p.resolveRequest("b", kv.FlagCommit, at)), kv.CodeOK)
+	want(waiting.resp, at, "a", "e")
+
+	p.id = n.identity()
+	n.do(p.lockRequest("d", "two", 0))
+	n.do(p.lockRequest("b", "two", 1))
+	for _, age := range []time.Duration{slowLockAge, abandonedAfter, lockWaitTimeout} {
+		p.ageLocks(age)
+		written := n.put("c", "free")
+		want(n.do(request()), written, "a", "b", "b\x00", "d", "d\x00", "e")
+	}
+	n.do(p.resolveRequest("b", 0, 0))
+	p.ageLocks(0)
+	want(n.do(request()), at, "a", "e")
 }

@@ -61,7 +61,7 @@ const (
 	// VerbNodeTimestamp is VerbReadTimestamp for all ranges in [Key, End) that the node leads. The
 	// response has the highest timestamp, and a row for each span [Key, Value) that it holds for.
 	// If More is set, the node has not examined the keys from ResumeKey on. With FlagBrief it
-	// omits ranges whose locks wait for an unavailable range.
+	// omits the keys of old locks, instead of waiting for them.
 	VerbNodeTimestamp Verb = 23
 
 	// VerbAbortRequest decides a request with a single-use ID; see SingleUse.Abort.
