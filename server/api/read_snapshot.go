@@ -9,6 +9,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server/kvservice"
 )
 
 // viewCallsHeader lists the reads of a request that begin a view, by their indexes in the batch. It
@@ -33,6 +34,7 @@ func (c *call) beginsView() bool {
 // uncovered spans, whose ranges are unavailable. Reads of those must be confirmed.
 func (c *call) collectClocks() (snapshot uint64, uncovered []kv.Check, _ error) {
 	at, uncovered, failed, cause := plumbing.CollectClocks(c.ctx, c.s.env)
+	uncovered = kvservice.RedactUncovered(uncovered, c.caller.Permissions()) // tokens have them
 	return uint64(at), uncovered, friend.Static[client.Client]().Failure("read", nil, &failed, cause)
 }
 

@@ -14,7 +14,9 @@ import (
 // which may be shared.
 func redact(r *kv.Response, request *kv.Request, perms *access.Set) *kv.Response {
 	if request.Verb == kv.VerbCollectClocks && len(r.Rows) > 0 {
-		return redactUncovered(r, perms)
+		out := kv.Collected(r.Timestamp, RedactUncovered(r.Spans(), perms))
+		out.ID = r.ID
+		return out
 	}
 	r = RedactRanges(r, perms)
 	if isUnreadableAttachment(r.ResumeKey, perms) {
@@ -37,17 +39,14 @@ func redact(r *kv.Response, request *kv.Request, perms *access.Set) *kv.Response
 	return &out
 }
 
-// redactUncovered clips a view's uncovered spans, whose bounds are those of ranges, like Clip.
-func redactUncovered(r *kv.Response, perms *access.Set) *kv.Response {
-	var spans []kv.Check
-	for _, span := range r.Spans() {
+// RedactUncovered clips a view's uncovered spans, whose bounds may be other users' keys.
+func RedactUncovered(uncovered []kv.Check, perms *access.Set) (spans []kv.Check) {
+	for _, span := range uncovered {
 		if key, end, ok := perms.Clip(span.Key, span.End); ok {
 			spans = append(spans, kv.Check{Key: key, End: end})
 		}
 	}
-	out := kv.Collected(r.Timestamp, spans)
-	out.ID = r.ID
-	return out
+	return spans
 }
 
 // RedactAttachments replaces the unreadable keys in a session's rows, which anyone with its ID may
