@@ -22,7 +22,7 @@ from ._opening import Opening
 from ._runtime import Flag, Runtime
 from ._scan import AsyncScan, check_limit
 from ._session import AsyncSession
-from ._snapshot import Keeper, Snapshot
+from ._snapshot import MAX_ROWS, Keeper, Snapshot
 from ._tls import TLS, Path
 from ._transaction import (
     AsyncReader,
@@ -185,7 +185,9 @@ class AsyncClient:
         """Return the values of several keys, from one snapshot."""
         wanted = key_list(keys)
         async with self._drain.call():
-            rows = await self._snapshot(snapshot).rows(wanted)
+            at = self._snapshot(snapshot)
+            at.of_view = len(wanted) > MAX_ROWS  # a node checks only the keys of the first request
+            rows = await at.rows(wanted)
         return [rows[key].value if key in rows else None for key in wanted]
 
     def scan(

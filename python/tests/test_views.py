@@ -81,6 +81,17 @@ def test_only_the_first_read_of_a_view_begins_one(node: ScriptedNode) -> None:
     assert node.reads == {(b"first", True, ""), (b"later", False, "token"), (b"plain", False, "")}
 
 
+def test_a_read_of_several_requests_begins_a_view(node: ScriptedNode) -> None:
+    with Client(node.address, timeout=WAIT_SECONDS) as db:
+        db.get_many(f"few{i}" for i in range(10_000))
+        db.get_many(f"many{i}" for i in range(10_001))
+    assert node.reads == {
+        (b"few0", False, ""),
+        (b"many0", True, ""),
+        (b"many10000", False, "token"),
+    }
+
+
 def test_a_read_only_transaction_outlasts_its_timeout(
     node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

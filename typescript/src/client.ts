@@ -21,7 +21,7 @@ import { decodePosition } from "./position.js";
 import { Retrier } from "./retry.js";
 import { Route } from "./route.js";
 import { Session } from "./session.js";
-import { Keeper, Snapshot } from "./snapshot.js";
+import { Keeper, maxRows, Snapshot } from "./snapshot.js";
 import { usualPort } from "./targets.js";
 import { iterate, View } from "./transaction.js";
 import { type Context, Transport } from "./transport.js";
@@ -310,6 +310,7 @@ export class Client {
   async #get(keys: Key[], options: SnapshotOptions): Promise<(JsonRow | undefined)[]> {
     checkOptions(options, accepted.get);
     const snapshot = new Snapshot(this.#keeper, options.snapshot);
+    snapshot.ofView = keys.length > maxRows; // a node checks only the keys of the first request
     const rows = await snapshot.rows(this.#contextOf(options), keys);
     return rows.map((row) => row && decodeRow(row));
   }

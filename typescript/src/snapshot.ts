@@ -7,7 +7,7 @@ import type { Context, Transport } from "./transport.js";
 import { ignore, now, type Scope, sleep, throwIfAborted } from "./wait.js";
 import type { ReadRequest, Responses, Row } from "./wire.js";
 
-const maxRows = 10_000; // in one request or response
+export const maxRows = 10_000; // in one request or response
 // A loop may stop at any row, so pages start small and grow. What is fetched is then a bounded
 // multiple of what is consumed.
 export const firstPageBytes = 64 << 10;

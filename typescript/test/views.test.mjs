@@ -25,4 +25,11 @@ test("only the first read of a view begins one", async (rig) => {
   await Promise.all([db.get("plain"), db.get("plain"), db.view(run), db.view(run)]);
   assert.ok(paths.has("/v1/batch"));
   assert.deepEqual(reads, new Set(["first true ", "later false token", "plain false "]));
+
+  // One request has at most 10,000 keys, so a larger read needs a view too.
+  reads.clear();
+  const keys = (prefix, length) => Array.from({ length }, (_, i) => prefix + i);
+  await db.getMany(keys("few", 10_000));
+  await db.getMany(keys("many", 10_001));
+  assert.deepEqual(reads, new Set(["few0 false ", "many0 true ", "many10000 false token"]));
 });
