@@ -49,7 +49,12 @@ func (e *viewEnv) Do(ctx context.Context, request *kv.Request) (kv.Response, err
 		return e.Env.Do(ctx, request)
 	case !first:
 		return clocks.reads.Do(ctx, request)
-	case clocks == nil:
+	case clocks != nil:
+		return e.firstRead(ctx, clocks, request)
+	}
+	// If the read has needed an unavailable range, that is probably back now. Nothing has been
+	// returned yet, so the view can still take a snapshot that covers it.
+	for again := true; ; again = false {
 		at, uncovered, failed, cause := plumbing.CollectClocks(ctx, e.Env)
 		if failed.Code != kv.CodeOK {
 			return failed, cause
@@ -57,8 +62,18 @@ func (e *viewEnv) Do(ctx context.Context, request *kv.Request) (kv.Response, err
 		if clocks = (&collectedClocks{at, e.Env}); uncovered != nil {
 			clocks.reads = plumbing.Confirming(e.Env, at, uncovered)
 		}
-		e.collected.Store(clocks)
+		r, cause := e.firstRead(ctx, clocks, request)
+		if !again || cause != nil || !plumbing.ReadsIn(uncovered, request, &r) {
+			e.collected.Store(clocks)
+			return r, cause
+		}
 	}
+}
+
+// firstRead makes the read that chooses the snapshot.
+func (e *viewEnv) firstRead(
+	ctx context.Context, clocks *collectedClocks, request *kv.Request,
+) (kv.Response, error) {
 	if e.leaderChooses {
 		r, cause := clocks.reads.Do(ctx, request)
 		failed := r.Code != kv.CodeOK && r.Code != kv.CodeNotFound
@@ -90,6 +105,15 @@ func snapshotOf(request *kv.Request, r *kv.Response) hlc.Timestamp {
 		return r.Instant
 	}
 	return r.Timestamp
+}
+
+// WithMaxStamp makes a client drop the responses whose stamps exceed a limit, as nodes do.
+func (internalFuncs) WithMaxStamp(limit func() hlc.Timestamp) Option {
+	return func(o *options) { o.maxStamp = limit }
+}
+
+func (c *Client) rejects(stamp hlc.Timestamp) bool {
+	return c.options.maxStamp != nil && stamp > c.options.maxStamp()
 }
 
 var _ core.NodeLister = (*effects)(nil)

@@ -15,8 +15,8 @@ import (
 // unrelated writes that both overlap the view's first read, it may have only the later one. A
 // read-only [Client.Txn] rules that out too.
 //
-// The first read waits for a node to collect the other nodes' clocks. If a range is unavailable at
-// that time, and its keys are written after it returns, reading them fails with [ErrUnavailable].
+// The first read waits for a node to collect the other nodes' clocks. If a range is unavailable
+// then, later reads of it fail with [ErrUnavailable] if it has newer writes to their keys.
 //
 // Once the snapshot is older than the nodes' --gc-window, reads may fail with [ErrTooOld].
 func (c *Client) View(ctx context.Context, f func(r Reader) error) error {

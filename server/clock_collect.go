@@ -7,6 +7,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/friend"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -54,7 +55,8 @@ func (s *clockCollector) submit(req *kv.Request, done func(*kv.Response)) {
 }
 
 // ping serves kv.ClocksPing. The driver lists the nodes only after a current read of range 1 has
-// shown that no other driver has taken over.
+// shown that no other driver has taken over. That read also advances an idle cluster's clock,
+// without which a view would miss expiries.
 func (s *clockCollector) ping(respond func(*kv.Response)) {
 	if !s.n.table.Leads(systemID) {
 		respond(&kv.Response{})
@@ -89,7 +91,7 @@ func (s *clockCollector) run(ctx context.Context) error {
 		}
 		if c == nil {
 			var err error
-			if c, err = s.n.openClient(ctx); err != nil {
+			if c, err = s.n.openClient(ctx, s.ignoreRejectedClocks()); err != nil {
 				call.Done(&kv.Response{Code: kv.CodeUnavailable, Message: err.Error()})
 				continue
 			}
@@ -105,6 +107,14 @@ func (s *clockCollector) run(ctx context.Context) error {
 			}
 		})
 	}
+}
+
+// ignoreRejectedClocks makes a node count as silent while this one would reject its stamps. If the
+// collector adopted such a stamp, all nodes would reject its frames, and those of its callers.
+func (s *clockCollector) ignoreRejectedClocks() client.Option {
+	return friend.Static[client.Client]().WithMaxStamp(func() hlc.Timestamp {
+		return max(s.n.clock.Peek(), s.n.clock.Tolerated())
+	})
 }
 
 // learnNodesEvery is how often a collector in use calls learnNodes.

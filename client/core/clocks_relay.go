@@ -128,7 +128,9 @@ func (c *Core) relayAnswered(now time.Duration, l *subrequest, r *kv.Response) {
 		}
 	default:
 		c.Stamp(now, r.Timestamp)
-		c.end(l.op, r)
+		own := *r
+		own.Timestamp = c.stamp // the client may have seen an expiry on a node that was spared
+		c.end(l.op, &own)
 	}
 }
 

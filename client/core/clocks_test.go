@@ -206,3 +206,17 @@ func TestWithoutRemovesExactlyTheOtherKeys(t *testing.T) {
 		}
 	}
 }
+
+// The client may have seen an expiry on a node for which the round does not wait.
+func TestASnapshotIsNotBelowTheClientsOwnStamp(t *testing.T) {
+	t.Parallel()
+	w := newClockWorld(t, 1, 3)
+	seen := w.highest() + hlc.New(50, 0)
+	w.u.core.Stamp(0, seen)
+	w.handle = func(_ ids.NodeID, r *kv.Request) *kv.Response {
+		return &kv.Response{ID: r.ID, Timestamp: seen - 1}
+	}
+	if r, _ := w.collect(kv.ClocksCollect, 1); r.Timestamp < seen {
+		t.Errorf("the snapshot is %v, but the client has seen %v", r.Timestamp, seen)
+	}
+}

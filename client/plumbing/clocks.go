@@ -104,6 +104,12 @@ func (e confirming) confirm(ctx context.Context, request *kv.Request, r *kv.Resp
 	return nil
 }
 
+// ReadsIn reports whether the response to a read depends on keys in some spans.
+func ReadsIn(spans []kv.Check, request *kv.Request, r *kv.Response) bool {
+	return len(spans) > 0 && slices.ContainsFunc(keysRead(request, r),
+		func(read kv.Check) bool { return len(intersect(nil, read, spans)) > 0 })
+}
+
 // keysRead returns the keys and spans on which a successful response depends.
 func keysRead(request *kv.Request, r *kv.Response) []kv.Check {
 	switch request.Verb {
