@@ -142,10 +142,12 @@ func (rd *read) isQuiet(version hlc.Timestamp, expiry int64) bool {
 
 // A refresh with a stamp validates from c on, which gives rules 2 to 4.
 
-// mayBeProven reports whether rule 1 holds, and quiet reads would pass the refresh.
+// mayBeProven reports whether rule 1 holds, and quiet reads would pass the refresh. A proof waits
+// for no latch, so there is none during a split: another node may already serve the right half.
 func (f *refresh) mayBeProven() bool {
 	c := quietSince(f.req)
-	return c != 0 && c <= f.req.TxnReadTimestamp() && f.r.servedSince(c)
+	return c != 0 && c <= f.req.TxnReadTimestamp() && f.r.servedSince(c) &&
+		f.r.inFlight.splits.Load() == 0
 }
 
 // isProvenQuiet reports whether the leader's memory shows rules 2 to 5 for all of the refresh's

@@ -11,6 +11,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/proto/metapb"
 )
 
 // readRules holds scenarios that report whether a rule of read_quiet.go or txn_hold.go was broken.
@@ -222,6 +223,24 @@ func TestKeysAreNotQuietAcrossAMerge(t *testing.T) {
 	w.merge(2, right)
 	if l.wantQuiet(l.stamp()); l.anyQuiet(c) {
 		t.Error("the merge was missed")
+	}
+}
+
+// The right half may already accept writes on another node, while this one still has its lease.
+func TestKeysAreNotQuietDuringASplit(t *testing.T) {
+	t.Parallel()
+	w := threeNodes(t, nil)
+	w.lease = trueLease
+	l := w.leader(2)
+	l.put("x", "old")
+	c := l.stamp()
+	l.wantQuiet(c)
+	l.table.Split(2, key("k"), func(_, _ *metapb.RangeDescriptor, _ error) {})
+	w.drop = func(_, _ ids.NodeID, m *multiraft.Message) bool {
+		return m.Range == 2 && m.Raft != nil && len(m.Raft.GetEntries()) > 0
+	}
+	if w.runUntilIdle(); l.anyQuiet(c) {
+		t.Error("the split was missed")
 	}
 }
 
