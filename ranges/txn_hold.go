@@ -52,7 +52,8 @@ func (v *reservation) hold(s *state) {
 		held += len(old.pauses)
 		return false
 	})
-	if wait := r.txns.briefAfter - v.arrived; wait > 0 || held > maxPauses {
+	stalled := slices.ContainsFunc(v.req.Checks, r.hasOldLock)
+	if wait := r.txns.briefAfter - v.arrived; wait > 0 || held > maxPauses || stalled {
 		resp := briefRefused()
 		resp.RetryAfterMillis = uint32(max(wait.Milliseconds(), retrySoonMillis))
 		v.answer(resp)

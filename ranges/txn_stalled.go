@@ -18,6 +18,7 @@ import (
 // keys too, and keeps its admission quota. Therefore:
 //
 //   - No request queues behind a lock that is older than lockWaitTimeout.
+//   - A reader holds no keys while it waits for such a lock.
 //   - Merges and automatic splits, which latch the whole range, give up after slowLockAge.
 //   - Garbage collection latches a locked key separately (latch.Latches.Narrow).
 //   - Expiry sweeps skip locked keys, and each session expires in its own write.
@@ -49,6 +50,11 @@ func (r *Replica) blockedByOldLock(h *latch.Hold) (blocked bool) {
 		}
 	})
 	return blocked
+}
+
+// hasOldLock is blockedByOldLock for a read.
+func (r *Replica) hasOldLock(c kv.Check) bool {
+	return len(r.txns.order) > 0 && r.blockedByOldLock(&latch.Hold{Reads: []latch.Span{spanOf(c)}})
 }
 
 // acquire acquires a request's latches, or aborts it if they conflict with an old lock.

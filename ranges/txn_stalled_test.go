@@ -52,6 +52,22 @@ func TestNothingQueuesBehindAStalledLock(t *testing.T) {
 	}
 }
 
+// A reader that was told to repeat its round would hold the other keys again and again.
+func TestAReaderOfAStalledLockHoldsNoWriter(t *testing.T) {
+	t.Parallel()
+	p := newPair(t, nil)
+	n := p.leader(p.left)
+	n.do(p.lockRequest("b", "one", 0))
+	p.ageLocks(lockWaitTimeout)
+	c := n.stamp()
+	hold := holdRequest("a", 1, c)
+	hold.Checks = []kv.Check{{Key: key("a"), End: key("d")}}
+	if n.run(hold).count == 0 || n.run(n.putRequest("c", "free")).count == 0 {
+		t.Error("the hold waits for the lock, and blocks other keys")
+	}
+	wantCode(t, n.do(checkOf(&kv.Request{Since: c, Timestamp: c}, hold.Checks[0])), kv.CodeOverloaded)
+}
+
 func TestSplitsAndMergesGiveWayToASlowLock(t *testing.T) {
 	t.Parallel()
 	p := newPair(t, nil)
