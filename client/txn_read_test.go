@@ -146,6 +146,25 @@ func TestATransactionRefreshesAllKeysOrNone(t *testing.T) {
 	}
 }
 
+// A hold changes no key, and a caller of Begin may have no way to run its transaction again.
+func TestAHoldIsNoConflict(t *testing.T) {
+	t.Parallel()
+	c := newReadCluster(t)
+	tx := c.writer.Begin(t.Context())
+	if _, err := tx.GetAll([]byte("a"), []byte("z")); err != nil {
+		t.Fatal(err)
+	}
+	tx.Put([]byte("a"), nil)
+	tx.Put([]byte("z"), nil)
+	z := kv.UserKey(nil, []byte("z"))
+	r, err := friend.Of(c.reader).Env().Do(t.Context(), &kv.Request{
+		Verb: kv.VerbReserve, Flags: kv.FlagBrief, Key: z, Checks: []kv.Check{{Key: z}}, Ticket: 1, Age: 1,
+	})
+	if err = errors.Join(err, tx.Commit()); err != nil || r.Code != kv.CodeOK {
+		t.Errorf("the hold got %v, and the commit %v", r.Code, err)
+	}
+}
+
 // restrictedEnv denies the spans that do not lie within one of the user's prefixes.
 type restrictedEnv struct {
 	plumbing.Env

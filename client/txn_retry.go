@@ -196,11 +196,12 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 
 // commit commits an attempt whose function took the given time. If only keys that the attempt did
 // not read are in the way, the function's result still holds, so commit queues for them and sends
-// it again. It returns the last commit and its result.
+// it again. It also does so after a reader's hold, which its age soon outranks. It returns the last
+// commit and its result.
 func (s *retryState) commit(
 	ctx context.Context, t *core.Commit, function time.Duration,
 ) (_ *core.Commit, r kv.Response, cause error) {
-	for {
+	for tries := 1; ; tries++ {
 		began := s.c.env.Now()
 		t.Ticket, t.Timeouts, t.Request, t.Age = s.ticket, s.timeouts, s.request, s.age
 		r, cause = s.c.env.Commit(ctx, t)
@@ -211,13 +212,19 @@ func (s *retryState) commit(
 		s.recorded = r.Code == kv.CodeConflict && (r.RequestEnded() ||
 			len(t.Contended) > 0 && kv.IsRequestRecord(t.Contended[0]))
 		wasRead := func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) }
-		if r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
-			slices.ContainsFunc(t.Contended, wasRead) {
+		switch {
+		case r.RefusedByHold() && len(s.reserved) == 0: // a reservation would have to be renewed
+			if cause = s.c.backoff(ctx, tries); cause != nil {
+				return t, kv.Response{Code: kv.CodeUnavailable, Message: r.Message}, cause
+			}
+		case r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
+			slices.ContainsFunc(t.Contended, wasRead):
 			return t, r, cause
-		}
-		s.noteConflict(t, 0, function+s.c.env.Now()-began)
-		if cause = s.wait(ctx); cause != nil {
-			return t, kv.Response{Code: kv.CodeUnavailable, Message: s.failures()}, cause
+		default:
+			s.noteConflict(t, 0, function+s.c.env.Now()-began)
+			if cause = s.wait(ctx); cause != nil {
+				return t, kv.Response{Code: kv.CodeUnavailable, Message: s.failures()}, cause
+			}
 		}
 		t = new(*t) // the core may still refer to the old one
 	}

@@ -31,6 +31,10 @@ func (r *Request) IsHold() bool {
 	return r.Verb == VerbReserve && r.Age != 0 && r.Flags&(FlagBrief|FlagDone) == FlagBrief
 }
 
+// RefusedByHold reports whether an older hold has refused a transaction's write. The transaction
+// may send the same commit again.
+func (r *Response) RefusedByHold() bool { return r.Code == CodeLocked && r.RetryAfterMillis > 0 }
+
 // The response to VerbNodeRead has these flags for each check, as a byte of Value. Unless the
 // request has FlagKeysOnly, it also has a row without a key for each check.
 const (

@@ -150,7 +150,7 @@ func (c *Cluster) held(r *kv.Request, out *kv.Response) (blocked bool) {
 	if blocked && mayWait {
 		out.Code, out.RetryAfterMillis = kv.CodeOverloaded, retryMillis
 	} else if blocked {
-		out.Code = kv.CodeLocked
+		out.Code, out.RetryAfterMillis = kv.CodeLocked, 1
 	}
 	return blocked
 }
