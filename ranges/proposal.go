@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"errors"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -35,7 +36,8 @@ type proposal struct {
 	writes   []*pendingWrite
 	// finish receives the outcome of a structural proposal. It is nil for writes.
 	finish  func(proposalOutcome)
-	payload []byte // cleared once proposed
+	payload []byte        // cleared once proposed
+	began   time.Duration // when an entry of writes was proposed
 
 	// For traces only; see trace.go.
 	appended ids.Index // the end of the append that contains the entry; 0 before it
@@ -52,6 +54,8 @@ type proposals struct {
 	closed hlc.Timestamp
 	// failures counts entries that were evaluated but not applied.
 	failures uint64
+	// took is how long the last entry of writes took from its proposal until it was applied.
+	took time.Duration
 }
 
 func (p *proposals) next() uint64 {
@@ -169,7 +173,9 @@ func (r *Replica) flush() {
 		err := r.group().Propose(payloads)
 		if err == nil {
 			r.setTransferee(0)
+			now := r.table.cfg.Physical.Monotonic()
 			for _, p := range closed {
+				p.began = now
 				r.pending.push(p)
 			}
 			continue
@@ -242,6 +248,9 @@ func (r *Replica) finish(p *proposal, v proposalOutcome, index ids.Index) {
 func (r *Replica) deliver(sequence uint64, v proposalOutcome, index ids.Index) {
 	for _, p := range r.pending.take(sequence) {
 		if p.sequence == sequence && v == applied {
+			if len(p.writes) > 0 {
+				r.pending.took = r.table.cfg.Physical.Monotonic() - p.began
+			}
 			if p.synced {
 				p.trace(reqtrace.Apply, r.group().ApplyBegan())
 			}

@@ -60,7 +60,7 @@ func lockWaitsForHold(t *testing.T) bool {
 	lock := p.lockRequest("x", "v", 1)
 	lock.Age = l.stamp()
 	call := l.run(lock)
-	return call.count == 0 || call.resp.Code != kv.CodeLocked
+	return call.count == 0 || !call.resp.RefusedByHold()
 }
 
 func TestAnOlderTransactionEndsAHold(t *testing.T) {
@@ -110,6 +110,30 @@ func TestADeadReadersHoldExpires(t *testing.T) {
 	}
 	if r := l.do(holdRequest("x", 2, age)); r.Code != kv.CodeLocked || r.RetryAfterMillis == 0 {
 		t.Errorf("in the cooldown, a hold got %+v", r)
+	}
+}
+
+// On slow disks, every hold would otherwise expire before the writes in flight have ended.
+func TestAHoldOutlastsSlowCommits(t *testing.T) {
+	t.Parallel()
+	p, l, _ := quietPair(t)
+	var hold *call
+	for _, holds := range []bool{false, true} {
+		l.start(l.putRequest("x", "slow"))
+		if l.step(); holds {
+			hold = l.start(holdRequest("x", 1, l.stamp()))
+			l.step()
+		}
+		p.wall += 3 * briefTimeout.Milliseconds()
+		l.table.CheckTransactions()
+		l.step()
+		p.runUntilIdle()
+	}
+	wantCode(t, hold.resp, kv.CodeOK)
+	put := l.run(l.putRequest("x", "behind a dead reader"))
+	p.checkTxnsFor(1500, nil)
+	if put.count == 0 {
+		t.Error("the hold did not expire")
 	}
 }
 

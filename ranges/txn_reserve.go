@@ -310,6 +310,9 @@ const (
 	// briefTrips extends it by round trips between nodes: one for the writes in flight, one for the
 	// response and the release, two for the verification, and one for a range that grants later.
 	briefTrips = 5
+	// A trip counts as long as the range's last commit, up to maxBriefTrip. On slow disks or under
+	// overload, no reservation would otherwise outlast the writes in flight.
+	maxBriefTrip = 500 * time.Millisecond
 	// briefCooldown is how long a range refuses brief reservations after a granted one times out.
 	briefCooldown = time.Second
 )
@@ -327,7 +330,7 @@ func (v *reservation) cancelBrief() {
 }
 
 func (r *Replica) briefTimeout() time.Duration {
-	return briefTimeout + briefTrips*r.table.cfg.RoundTrip()
+	return briefTimeout + briefTrips*max(r.table.cfg.RoundTrip(), min(r.pending.took, maxBriefTrip))
 }
 
 // expireBrief ends the brief reservations that have timed out.
