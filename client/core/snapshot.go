@@ -48,7 +48,7 @@ type snapshot struct {
 	op   *operation
 	req  *kv.Request // the call's
 	// checked lists the sorted keys and spans that a round checks. If it is nil, the reads are
-	// checked themselves. It only grows.
+	// checked themselves. It only grows, unless joinKeys is undone.
 	checked []kv.Check
 
 	stamps  *kv.Stamps // the caller's, or else own
@@ -279,7 +279,7 @@ func (s *snapshot) retry() {
 			s.age = c.stamp
 		}
 	}
-	if s.failures <= 2 {
+	if s.joinKeys(); s.failures <= 2 {
 		s.prepare()
 		return
 	}

@@ -46,6 +46,8 @@ type holding struct {
 	lead                   time.Duration // see noteFailedHold
 	noProxy                bool          // a node has refused to run the rounds
 	reserves               bool          // the last hold was an ordinary reservation
+	unjoined               []kv.Check    // see joinKeys
+	joinRefused            bool
 }
 
 // SetNodeRoundTrip sets the longest round-trip time between nodes.
@@ -78,6 +80,28 @@ func (s *snapshot) noteFailedHold() {
 	}
 	if s.failedHolds > maxExactHolds && !s.core.quietReads() {
 		s.lead = min(2*took+time.Millisecond, maxLead)
+	}
+}
+
+// joinKeys replaces very many keys with one span in each range, once rounds keep failing. A node
+// limits the keys that are held, and their checks could outlast the hold. If the user may not read
+// the spans, it restores the keys. A node cannot tell that for a distant client, so it joins none.
+func (s *snapshot) joinKeys() {
+	switch {
+	case s.joinRefused && s.unjoined != nil:
+		s.checked, s.unjoined, s.noProxy = s.unjoined, nil, false
+	case s.joinRefused, s.unjoined != nil, s.req.Flags&kv.FlagBrief != 0:
+	case s.failures > 1 && len(s.checked) > kv.MaxHoldChecks:
+		var last *entry
+		s.unjoined, s.checked = s.checked, nil
+		s.core.cut(s.unjoined, func(_ int, e *entry, piece kv.Check) bool {
+			if e != nil && e == last {
+				s.checked[len(s.checked)-1].End = EndOf(piece)
+			} else {
+				s.checked, last = append(s.checked, piece), e
+			}
+			return true
+		})
 	}
 }
 

@@ -76,10 +76,12 @@ func (s *snapshot) refresh(reads []kv.Check) {
 
 // noteRefusal handles the code of a refresh.
 func (s *snapshot) noteRefusal(r *kv.Response) {
-	switch r.Code {
-	case kv.CodeOK:
-	case kv.CodeConflict, kv.CodeLocked:
+	switch {
+	case r.Code == kv.CodeOK:
+	case r.Code == kv.CodeConflict, r.Code == kv.CodeLocked:
 		s.outcome = roundChanged
+	case s.unjoined != nil && (r.Code == kv.CodeDenied || r.Code == kv.CodeInvalid):
+		s.outcome, s.joinRefused = roundChanged, true
 	default:
 		s.fail(r)
 	}

@@ -35,10 +35,12 @@ func (c *Core) beginScan(now time.Duration, op *operation) {
 	s.prepare()
 }
 
-// needsCurrent reports whether the call must be strictly serializable by itself.
+// needsCurrent reports whether the call must be strictly serializable by itself. A list of sessions
+// is not worth holding the transactions that attach keys.
 func (op *operation) needsCurrent() bool {
 	r := &op.call.Request
-	return op.fixed == 0 && !r.Ahead.Validated && !r.Ahead.Unchecked && !op.call.forWatch
+	lists := r.Verb == kv.VerbScan && bytes.HasPrefix(r.Key, []byte{kv.SessionPrefix})
+	return op.fixed == 0 && !r.Ahead.Validated && !r.Ahead.Unchecked && !op.call.forWatch && !lists
 }
 
 // validatesPage starts to validate a first page from one range, unless its leader has certified it.

@@ -348,6 +348,43 @@ func TestACancelledReadReleasesItsHolds(t *testing.T) {
 	}
 }
 
+// Nodes limit the keys that readers hold, and the time that they have to check them.
+func TestAReadOfVeryManyBusyKeysEnds(t *testing.T) {
+	t.Parallel()
+	for _, maySpan := range []bool{true, false} {
+		w := newRoundWorld(1, version.Newest)
+		w.run(scanAll(), nil)
+		r, denied := w.getAll(), false
+		for i := range kv.MaxHoldChecks {
+			r.Checks = append(r.Checks, kv.Check{Key: key(fmt.Sprint("c", i))})
+		}
+		w.edit = func(r *kv.Request, out *kv.Response) {
+			isSpan := func(c kv.Check) bool { return len(c.End) > 0 }
+			if r.IsHold() && len(r.Checks) == kv.MaxHoldChecks && !denied {
+				w.cluster.ExpireHolds()
+			} else if !maySpan && (len(r.End) > 0 || slices.ContainsFunc(r.Checks, isSpan)) {
+				out.Code, denied = kv.CodeDenied, true
+			}
+		}
+		first := len(w.states) - 1
+		w.run(r, w.writeAll)
+		if err := w.checkResult([]int{0, 1, 2, 3, 4, 5}, first); err != nil || w.cluster.Holds() > 0 {
+			t.Errorf("may read spans %v: %d holds left, %v", maySpan, w.cluster.Holds(), err)
+		}
+	}
+}
+
+func TestAListOfSessionsIsNotChecked(t *testing.T) {
+	t.Parallel()
+	w := newRoundWorld(1, version.Newest)
+	w.cluster.AddSystemRange()
+	w.edit = func(_ *kv.Request, out *kv.Response) { out.Count = 0 } // as beside a lock
+	w.run(kv.Request{Verb: kv.VerbScan, Key: []byte{kv.SessionPrefix}, End: kv.SessionsEnd()}, nil)
+	if w.result.Code != kv.CodeOK || len(w.sent) != 1 {
+		t.Errorf("sent %+v, and got %+v", w.sent, w.result)
+	}
+}
+
 func TestADistantClientTakesNoHolds(t *testing.T) {
 	t.Parallel()
 	for _, oldNode := range []bool{false, true} {
