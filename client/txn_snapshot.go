@@ -31,6 +31,15 @@ type snapshot struct {
 // necessary, like Client.GetAll, so that the function need not run again.
 func (internalFuncs) ReadOnly(tx *Tx) { tx.readOnly = true }
 
+// IsCurrentFor reports whether a transaction's snapshot is known to have been up to date for some
+// keys and spans, whether or not it has read them.
+func (internalFuncs) IsCurrentFor(tx *Tx, checks []kv.Check) bool {
+	tx.mu.Lock()
+	defer tx.mu.Unlock()
+	outside := func(c kv.Check) bool { return !core.Contains(tx.current, c) }
+	return !slices.ContainsFunc(checks, outside)
+}
+
 // adopt sets the snapshot from the response to the transaction's first read.
 func (tx *Tx) adopt(at hlc.Timestamp, first *kv.Request, r *kv.Response) {
 	var current []kv.Check

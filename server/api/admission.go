@@ -15,7 +15,7 @@ import (
 type connection struct {
 	memory    *membudget.Conn
 	anonymous admission.Caller // for calls without a user
-	// paged is set if the last first page with a limit has needed a cursor; see call.firstPage.
+	// paged is set if the last first page with a limit has collected clocks; see call.firstPage.
 	paged atomic.Bool
 }
 

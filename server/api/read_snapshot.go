@@ -46,10 +46,11 @@ func isScan(r *apipb.ReadRequest) bool {
 
 // firstPage fills the first page of a read in a read-only transaction, which checks only what the
 // page has consumed: the rest of a span may be endless, and holding it would delay all its writers.
-// If more pages follow, the snapshot must therefore also be at or above a view's.
+// If more pages follow, the snapshot must therefore also be at or above a view's, unless it is
+// current for the rest anyway. It usually is if all keys are in one range.
 //
 // Collecting clocks after the read nearly always means reading again. A caller whose last read has
-// needed a cursor probably needs another, so its reads collect first.
+// needed them probably does again, so its reads collect first.
 func (c *call) firstPage(
 	p *page, r *apipb.ReadRequest, checks []kv.Check, fill func(reader) error,
 ) (err error) {
@@ -59,15 +60,17 @@ func (c *call) firstPage(
 	if limited && c.conn.paged.Load() {
 		floor, uncovered, err = c.collectClocks()
 	}
-	for err == nil {
+	for internal, needsView := friend.Static[client.Client](), false; err == nil; {
 		err = c.runner.Txn(c.ctx, func(tx *client.Tx) error {
-			friend.Static[client.Client]().ReadOnly(tx)
-			return fill(tx)
+			internal.ReadOnly(tx)
+			err := fill(tx)
+			needsView = p.full && !isScan(r) && !internal.IsCurrentFor(tx, checks)
+			return err
 		})
 		if limited {
-			c.conn.paged.Store(p.full)
+			c.conn.paged.Store(needsView)
 		}
-		if err != nil || !p.full || isScan(r) {
+		if err != nil || !needsView {
 			return err
 		}
 		if floor == 0 {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/hlc/osclock"
+	"github.com/flotilla-kv/flotilla/proto/apipb"
 	"github.com/flotilla-kv/flotilla/server"
 	"github.com/flotilla-kv/flotilla/test/bubble"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -101,6 +102,34 @@ func TestAViewIgnoresANodeWhoseClockIsRejected(t *testing.T) {
 		for range 10 {
 			time.Sleep(time.Second)
 			v.must(v.reader.View(ctx, readQuietKey))
+		}
+	})
+}
+
+// A snapshot that a leader chooses is current for its whole range, and so for all later pages.
+func TestAPageOfOneRangeWaitsForNoOtherNode(t *testing.T) {
+	bubble.Run(t, func(t *testing.T, w *bubble.World) {
+		v := newViews(t, w, 3, 1)
+		v.place([]uint64{3, 2, 1}, []uint64{3, 2, 1})
+		for _, key := range []string{"a1", "a2", "a3"} {
+			_, err := v.site.Client().Put(t.Context(), []byte(key), nil)
+			v.must(err)
+		}
+		v.delay(3)
+		api := w.Clients.API(v.site.IPs()[2])
+		trips := func(span *apipb.Span) (took time.Duration) {
+			for range 2 { // the first may open connections
+				began := time.Now()
+				page, err := api.Read(t.Context(), &apipb.ReadRequest{Spans: []*apipb.Span{span}, Limit: 1})
+				if took = time.Since(began); page.GetCursor() == "" {
+					t.Fatalf("got %v (%v), want a cursor", page, err)
+				}
+			}
+			return took.Round(farTrip) / farTrip
+		}
+		two, one := trips(&apipb.Span{Start: []byte("a")}), trips(&apipb.Span{Prefix: []byte("a")})
+		if one != 0 || two != 1 {
+			t.Errorf("a page of one range took %d round trips, and one of two %d; want 0 and 1", one, two)
 		}
 	})
 }
