@@ -147,7 +147,7 @@ func (s *snapshot) noteTimestamp(_ *operation, r *kv.Response) {
 // round runs one round.
 func (s *snapshot) round() {
 	s.core.saveStamps(s.stamps)
-	s.at = s.core.Present(s.core.now + s.lead)
+	s.at = s.core.roundTimestamp(s.lead)
 	s.send()
 }
 
