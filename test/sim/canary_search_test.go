@@ -52,6 +52,9 @@ var shortBugs = map[canary.Bug]string{
 	canary.ReadAheadSkips:           "spans",
 	canary.ScanMissesUnapplied:      "etcd transactions that scan",
 	canary.HandshakeIgnoresRollback: "disk rollbacks",
+	canary.SnapshotUnchecked:        "reads of several keys",
+	canary.ViewSkipsClocks:          "views",
+	canary.HoldBlocksNothing:        "holds",
 	canary.MarkSurvivesLoad:         "marks",
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client/core"
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	clusterversion "github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -34,6 +35,7 @@ type client struct {
 	feeds map[ids.NodeID]*feed // watch streams
 
 	locksSent    int           // lock requests so far
+	far          time.Duration // half of the requests are delayed by up to this
 	stalledUntil time.Duration // requests are delayed until this time
 	// set if a node reported that a write's record may have been garbage collected
 	forgotten bool
@@ -109,7 +111,11 @@ func (c *client) Send(to ids.NodeID, r *kv.Request) {
 		return
 	}
 	incarnation := n.incarnation
-	s.loop.after(max(c.stalledUntil-s.loop.now, 0)+s.net.delay(), func() {
+	delay := max(c.stalledUntil-s.loop.now, 0) + s.net.delay()
+	if c.far > 0 && chance(c.rand, 0.5) {
+		delay += between(c.rand, 0, c.far)
+	}
+	s.loop.after(delay, func() {
 		if n.incarnation != incarnation || c.connGen[to] != life {
 			return
 		}
@@ -183,7 +189,10 @@ func (c *client) serve(n *node, life int, data []byte) {
 				s.fail("decode response: %v", err)
 				return
 			}
-			c.core.Stamp(s.loop.now, stamp)
+			if s.finalized() {
+				c.core.SetClusterVersion(clusterversion.Newest)
+			}
+			c.core.NodeStamp(s.loop.now, n.id, stamp)
 			c.core.Response(s.loop.now, n.id, response)
 			c.arm()
 		})

@@ -49,13 +49,15 @@
 //     acknowledged increments plus at most the unknown ones; ranges cover the keyspace; all
 //     replicas agree.
 //   - Cross-range transactions, and single operations on the same keys, are strictly serializable
-//     (serializability.go) and atomic, and their reported outcomes are correct. A scan sees one
-//     snapshot. A transaction's versions are above those it read. Its outcome is unknown only at
-//     its deadline, or if its records may have been garbage collected. Transactions never deadlock,
-//     and a commit record outlives its locks (lockcheck.go). No lock or commit record remains soon
-//     after healing. They use parallel commits from the start, from a random time on, or never.
-//     Views and reads without conflicts see one snapshot, counters equal the committed additions
-//     (txn_counters.go), and keys with one TTL have one expiry (txn_expiry.go).
+//     (package history) and atomic, and their reported outcomes are correct. So are scans and
+//     GetAll, and an expiry counts as a write. A transaction's versions are above those it read.
+//     Its outcome is unknown only at its deadline, or if its records may have been garbage
+//     collected. Transactions never deadlock, and a commit record outlives its locks
+//     (lockcheck.go). No lock or commit record remains soon after healing. Counters equal the
+//     committed additions (txn_counters.go), and keys with one TTL have one expiry (txn_expiry.go).
+//   - A view has every write that was acknowledged or read before it began. A read-only transaction
+//     does not fail for contention, and holds do not deadlock (holdcheck.go). The flag -sim.reads
+//     selects short runs that check only this item and the previous one (focus.go, scenes.go).
 //   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
 //     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
 //     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).

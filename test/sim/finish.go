@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"fmt"
+	"slices"
 	"strconv"
 	"time"
 
@@ -19,13 +20,12 @@ func (s *Sim) idle() bool {
 			return false
 		}
 	}
-	for _, t := range s.transactors {
-		if t.open {
-			return false
-		}
-	}
-	return (s.queue == nil || s.queue.open == 0) && (s.spans == nil || s.spans.open == 0) &&
-		s.converged()
+	return !s.transacting() && (s.queue == nil || s.queue.open == 0) &&
+		(s.spans == nil || s.spans.open == 0) && s.converged()
+}
+
+func (s *Sim) transacting() bool {
+	return slices.ContainsFunc(s.transactors, func(t *transactor) bool { return t.open })
 }
 
 func (s *Sim) converged() bool {

@@ -59,9 +59,6 @@ func (w *network) good() {
 	w.profile = profile{min: 100 * time.Microsecond, max: 2 * time.Millisecond}
 }
 
-// wait advances virtual time.
-func (s *Sim) wait(d time.Duration) { s.until(s.loop.now+d, func() bool { return false }) }
-
 // within waits for a condition and returns how long that took. It fails the run after d.
 func (s *Sim) within(d time.Duration, what string, holds func() bool) time.Duration {
 	began := s.loop.now

@@ -110,6 +110,8 @@ const (
 	concernDormancyOptions
 	concernDormancy
 	concernCold
+	concernFocus
+	concernFinalize
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -36,6 +36,11 @@ type Options struct {
 	Dormancy   Dormancy         // limits on loaded replicas
 	Rollbacks  bool             // one disk is rolled back
 	Txns       Transacting
+	Focus      Focus
+	// Calm is set for a focused run without faults, in which every read must make progress.
+	Calm bool
+	// Finalize is when the clients learn that all nodes have quiet reads and holds.
+	Finalize   time.Duration
 	Sessions   int       // number of clients with sessions
 	Gateways   int       // number of clients that deliver requests with single-use IDs
 	Creators   int       // number of clients that share an etcd keyspace
@@ -135,6 +140,9 @@ func baseOptions(seed uint64) Options {
 	}
 	if r = stream(seed, concernSession); chance(r, 0.6) {
 		o.Sessions = 1 + r.IntN(3)
+	}
+	if r = stream(seed, concernFinalize); chance(r, 0.25) {
+		o.Finalize = between(r, 0, 90*time.Second)
 	}
 	return o
 }

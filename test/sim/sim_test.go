@@ -20,6 +20,7 @@ var (
 	rewindFlag = flag.Bool("sim.rewind", false, "roll back one disk in each run")
 	backupFlag = flag.Bool("sim.backups", false, "run a backup in each run without a disk rollback")
 	limitFlag  = flag.Bool("sim.limits", false, "limit the loaded replicas in each run")
+	readsFlag  = flag.Bool("sim.reads", false, "short runs that check only reads of several keys, and their writers")
 	logsFlag   = flag.Bool("sim.logs", false, "TestReplay shows the nodes' logs, too")
 )
 
@@ -46,7 +47,7 @@ var sometimes = []string{
 	"requests_for_scatters", "requests_for_transfers", "drains", "machines_replaced",
 	"outages", "rules_changed", "pauses_of_placement",
 	"transactions_ok", "transactions_conflict", "transactions_locked", "transactions_abandoned",
-	"scans_beside_transactions", "coordinators_died", "turns_ok", "locks_of_commits_seen",
+	"coordinators_died", "turns_ok", "locks_of_commits_seen",
 	"writes_torn", "sectors_lost",
 	"names_created", "names_taken", "keyspaces_read", "procedures_unknown-outcome",
 	"keyspaces_reclaimed", "keyspaces_revived", "modes_checked",
@@ -59,6 +60,11 @@ var sometimes = []string{
 	"wakes_by_the_driver", "loads_without_a_leader", "crashes_after_unloads", "crashes_after_loads",
 	"sleep_notices_lost", "sleep_notices_delayed", "sleep_notices_duplicated",
 	"scans_of_dormant_ranges",
+}
+
+// sometimesInReads is like sometimes, and also applies to -sim.reads.
+var sometimesInReads = []string{
+	"holds", "snapshots_by_scan", "snapshots_by_GetAll", "snapshots_by_Txn", "snapshots_by_view",
 }
 
 // sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
@@ -77,8 +83,8 @@ var sometimesWithCorrections = []string{
 }
 
 func replayCommand(seed uint64) string {
-	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -sim.limits=%v -v",
-		seed, *stormFlag, *rewindFlag, *backupFlag, *limitFlag)
+	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -sim.limits=%v -sim.reads=%v -v",
+		seed, *stormFlag, *rewindFlag, *backupFlag, *limitFlag, *readsFlag)
 }
 
 // withStorm adds faults and calls to a run, so that leases change often.
@@ -89,6 +95,9 @@ func withStorm(o Options) Options {
 
 // options returns a seed's options, adjusted by the flags.
 func options(seed uint64) Options {
+	if *readsFlag {
+		return deriveFocused(seed)
+	}
 	o := Derive(seed)
 	if *limitFlag {
 		o = withDormancy(deriveFeatures(seed))
@@ -137,12 +146,15 @@ func TestSeeds(t *testing.T) {
 	if *seedsFlag < 30 {
 		return
 	}
-	wanted := sometimes
+	wanted := slices.Concat(sometimes, sometimesInReads)
 	if !*rewindFlag {
 		wanted = slices.Concat(wanted, sometimesWithoutRollbacks)
 	}
 	if !*rewindFlag && !*backupFlag {
 		wanted = slices.Concat(wanted, sometimesWithCorrections)
+	}
+	if *readsFlag {
+		wanted = sometimesInReads
 	}
 	for _, name := range wanted {
 		if total[name] == 0 {
@@ -194,7 +206,7 @@ func TestEqualSeedsGiveEqualTraces(t *testing.T) {
 }
 
 func TestSometimesHasNoDuplicates(t *testing.T) {
-	names := slices.Concat(sometimes, sometimesWithoutRollbacks, sometimesWithCorrections)
+	names := slices.Concat(sometimes, sometimesInReads, sometimesWithoutRollbacks, sometimesWithCorrections)
 	sort.Strings(names)
 	for i := 1; i < len(names); i++ {
 		if names[i] == names[i-1] {

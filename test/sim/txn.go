@@ -23,11 +23,12 @@ type plan struct {
 	reads      []string
 	start, end []byte // empty if there is no scan
 	writes     []string
-	deletes    bool     // the last write is a deletion
-	byRange    bool     // that deletion uses DeleteRange
-	adds       []string // the counters to increment
-	unchecked  string   // a key to read without a conflict, if any
-	explicit   bool     // Begin and Commit replace Txn
+	deletes    bool          // the last write is a deletion
+	byRange    bool          // that deletion uses DeleteRange
+	adds       []string      // the counters to increment
+	unchecked  string        // a key to read without a conflict, if any
+	pause      time.Duration // maximum time between the reads and the writes
+	explicit   bool          // Begin and Commit replace Txn
 }
 
 // plan returns a random read-only, write-only or read-write transaction.
@@ -35,7 +36,7 @@ func (t *transactor) plan() *plan {
 	keys := txnKeys()
 	t.rand.Shuffle(len(keys), func(i, j int) { keys[i], keys[j] = keys[j], keys[i] })
 	keys = keys[:1+t.rand.IntN(4)]
-	p := &plan{}
+	p := &plan{pause: 20 * time.Millisecond}
 	kind := t.rand.IntN(5)
 	for _, k := range keys {
 		reads, writes := kind != 0, kind != 1
@@ -79,7 +80,9 @@ type txn struct {
 	attempts, maxAttempts int
 	// earliest is the earliest time at which the next attempt can choose its snapshot: when Txn was
 	// called, or when the previous attempt's commit ended.
-	earliest time.Duration
+	earliest  time.Duration
+	deadline  time.Duration
+	cancelled bool // the application has cancelled a commit
 
 	// The current attempt.
 	tx         *flotilla.Tx
@@ -90,10 +93,10 @@ type txn struct {
 // transact runs a plan with the production transaction code, in a coroutine.
 func (t *transactor) transact(p *plan) {
 	x := &txn{plan: p, t: t, env: t.env, maxAttempts: 6, earliest: t.s.loop.now}
-	if chance(t.rand, 0.1) {
+	if chance(t.rand, 0.1) || len(p.writes) == 0 {
 		x.maxAttempts = math.MaxInt
 	}
-	x.env.txn = x
+	x.env.txn, x.deadline = x, t.s.loop.now+txnTimeout
 	x.env.spawn(func() {
 		ctx, cancel := x.env.WithTimeout(context.Background(), txnTimeout)
 		defer cancel()
@@ -124,19 +127,13 @@ func readUnchecked(r flotilla.Reader, name string) (history.Row, error) {
 	return keyRead(name, got.Version), err
 }
 
-// readSnapshot records unchecked reads as an operation of their own, which must see one snapshot.
-func (t *transactor) readSnapshot(r flotilla.Reader, names ...string) error {
-	d := t.s.txnHistory.begin("snapshot read")
-	d.order = history.Past
-	for _, name := range names {
-		read, err := readUnchecked(r, name)
-		if err != nil {
-			return err
-		}
-		d.reads = append(d.reads, read)
+// readWithoutConflict records an unchecked read as an operation of its own.
+func (x *txn) readWithoutConflict(name string) error {
+	read, err := readUnchecked(x.tx.NoConflict(), name)
+	if err == nil {
+		x.recordSnapshot([]history.Row{read})
 	}
-	d.end, d.readAt = t.s.loop.now, hlc.Timestamp(r.Snapshot())
-	return nil
+	return err
 }
 
 // background runs client code that the history's transactions do not include, and then the next
@@ -153,19 +150,6 @@ func (t *transactor) background(f func(context.Context, *txnEnv)) {
 	})
 }
 
-// view reads a few keys with client.View.
-func (t *transactor) view() {
-	names := []string{t.key(), t.key(), t.key()}
-	t.background(func(ctx context.Context, env *txnEnv) {
-		err := env.runner.View(ctx, func(r flotilla.Reader) error {
-			return t.readSnapshot(r, names...)
-		})
-		if err == nil {
-			t.s.count("views")
-		}
-	})
-}
-
 // attempt is the function passed to Txn. It runs the plan once.
 func (x *txn) attempt(ctx context.Context, tx *flotilla.Tx) error {
 	s := x.t.s
@@ -178,7 +162,7 @@ func (x *txn) attempt(ctx context.Context, tx *flotilla.Tx) error {
 		return errGaveUp
 	}
 	if x.unchecked != "" {
-		if err := x.t.readSnapshot(tx.NoConflict(), x.unchecked); err != nil {
+		if err := x.readWithoutConflict(x.unchecked); err != nil {
 			return err
 		}
 	}
@@ -188,14 +172,16 @@ func (x *txn) attempt(ctx context.Context, tx *flotilla.Tx) error {
 	if err := x.scan(); err != nil {
 		return err
 	}
-	if err := x.env.Sleep(ctx, between(x.t.rand, 0, 20*time.Millisecond)); err != nil {
-		return err
+	if x.pause > 0 {
+		if err := x.env.Sleep(ctx, between(x.t.rand, 0, x.pause)); err != nil {
+			return err
+		}
 	}
 	if err := x.write(); err != nil {
 		return err
 	}
-	x.recordSnapshot()
-	x.committing = true
+	x.recordSnapshot(x.d.reads)
+	x.d.readAt, x.committing = hlc.Timestamp(tx.Snapshot()), true
 	return nil
 }
 
@@ -236,10 +222,7 @@ func (x *txn) write() error {
 // it.
 func (x *txn) get() error {
 	if chance(x.t.rand, 0.5) {
-		var keys [][]byte
-		for _, name := range x.reads {
-			keys = append(keys, []byte(name))
-		}
+		keys := byteKeys(x.reads)
 		if len(keys) == 1 { // GetAll treats a single key like Get
 			keys = append(keys, keys[0])
 		}
@@ -274,19 +257,39 @@ func (x *txn) scan() error {
 	return nil
 }
 
-// recordSnapshot adds the attempt's reads to the history as an operation of their own: they must
-// come from one snapshot even if the commit fails.
-func (x *txn) recordSnapshot() {
+// recordSnapshot adds reads to the history as an operation of their own. Even if the commit fails,
+// they must come from one snapshot, which after Begin is a view's.
+func (x *txn) recordSnapshot(reads []history.Row) {
 	s := x.t.s
-	x.d.readAt = hlc.Timestamp(x.tx.Snapshot())
 	d := s.txnHistory.begin("reads of " + x.d.value)
 	d.start, d.end, d.order = x.d.start, s.loop.now, history.Past
-	d.reads, d.readAt = x.d.reads, x.d.readAt
+	if x.explicit {
+		d.order = history.View
+	}
+	d.reads, d.readAt = reads, hlc.Timestamp(x.tx.Snapshot())
+}
+
+// checkReadOnly verifies that contention does not make a read-only transaction fail. After one
+// conflict it gets a snapshot that needs no validation.
+func (x *txn) checkReadOnly(err error) {
+	s := x.t.s
+	switch {
+	case len(x.writes) > 0 || x.explicit || x.cancelled:
+	case s.options.Calm && (err != nil && !s.quiet || x.attempts > 2):
+		s.fail("a read-only transaction took %d attempts without a fault, and returned %v: %s",
+			x.attempts, err, x.d)
+	case errors.Is(err, flotilla.ErrConflict),
+		errors.Is(err, flotilla.ErrUnavailable) && s.loop.now < x.deadline:
+		s.fail("a read-only transaction failed before its deadline: %v: %s", err, x.d)
+	case err == nil:
+		s.count("snapshots_by_Txn")
+	}
 }
 
 // finish records the result of Txn, and starts the next operation.
 func (x *txn) finish(err error) {
 	t, s := x.t, x.t.s
+	x.checkReadOnly(err)
 	switch {
 	case err == nil && len(x.writes) > 0:
 		s.txnHistory.wrote(x.d, &kv.Response{Timestamp: hlc.Timestamp(x.tx.Version())})

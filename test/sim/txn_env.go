@@ -18,6 +18,7 @@ type txnRunner interface {
 	Txn(context.Context, func(*flotilla.Tx) error) error
 	View(context.Context, func(flotilla.Reader) error) error
 	Begin(context.Context) *flotilla.Transaction
+	GetAll(context.Context, ...[]byte) ([]flotilla.Result, error)
 }
 
 // txnEnv implements plumbing.Env in simulated time. The blocking transaction code runs in a
@@ -190,7 +191,8 @@ func (e *txnEnv) Commit(ctx context.Context, m *core.Commit) (kv.Response, error
 			return r, err
 		}
 	}
-	if chance(e.rand, 0.03) {
+	if chance(e.rand, 0.03) && !s.options.Calm { // a cancelled commit may abandon its locks
+		x.cancelled = true
 		s.loop.after(between(e.rand, 0, 10*time.Millisecond), func() {
 			if !e.c.dead {
 				e.c.core.CancelCommit(e.Now(), m)
