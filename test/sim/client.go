@@ -58,6 +58,9 @@ func newClient(s *Sim, id int) *client {
 	return c
 }
 
+// Wall implements core.WallClock. Clients have the fastest wall clock of all nodes.
+func (c *client) Wall() int64 { return c.sim.checker.lease.highest }
+
 // start begins a call. The response goes to its Done callback.
 func (c *client) start(call *core.Call) {
 	c.core.Start(c.sim.loop.now, call)
@@ -110,7 +113,7 @@ func (c *client) Send(to ids.NodeID, r *kv.Request) {
 	if s.injector.intercept(c, n, r) {
 		return
 	}
-	incarnation := n.incarnation
+	incarnation, stamp := n.incarnation, c.core.HighestStamp()
 	delay := max(c.stalledUntil-s.loop.now, 0) + s.net.delay()
 	if c.far > 0 && chance(c.rand, 0.5) {
 		delay += between(c.rand, 0, c.far)
@@ -119,7 +122,15 @@ func (c *client) Send(to ids.NodeID, r *kv.Request) {
 		if n.incarnation != incarnation || c.connGen[to] != life {
 			return
 		}
-		n.run(func() { c.serve(n, life, data) })
+		n.run(func() {
+			// Real frames carry the client's stamp. Holds need it for progress, because a write on
+			// a slow clock would be older than a hold that has arrived first. No result may depend
+			// on it, so runs with faults omit it.
+			if s.options.Calm {
+				_ = n.clock.Update(stamp)
+			}
+			c.serve(n, life, data)
+		})
 	})
 }
 

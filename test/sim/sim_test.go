@@ -178,7 +178,7 @@ func TestReplay(t *testing.T) {
 }
 
 // Failures can be replayed only if a seed always yields the same trace. One of the runs has every
-// feature, including the backup agents' coroutines, and both tear writes.
+// feature, including the backup agents' coroutines, and all tear writes.
 func TestEqualSeedsGiveEqualTraces(t *testing.T) {
 	all := withSpans(withBackups(baseOptions(7)))
 	all.Expiry, all.Modes, all.Removals, all.Queues, all.Gateways = true, true, true, true, 3
@@ -186,21 +186,23 @@ func TestEqualSeedsGiveEqualTraces(t *testing.T) {
 	dormant.Seed = 6
 	for _, o := range []Options{all, baseOptions(5), dormant} {
 		o.Duration, o.FaultInterval, o.TornWrites = 20*time.Second, 500*time.Millisecond, 1
-		var hashes []uint64
-		for range 2 {
+		run := func() (r Result) {
 			t.Run(fmt.Sprint(o.Seed), func(t *testing.T) {
-				r := runSeed(t, o)
-				if r.Err != nil {
-					t.Fatal(r.Err)
+				if r = runSeed(t, o); r.Err != nil {
+					t.Error(r.Err)
 				}
-				if r.Counters["writes_torn"] == 0 {
-					t.Error("no write was torn: choose another seed")
-				}
-				hashes = append(hashes, r.Hash)
 			})
+			return r
 		}
-		if len(hashes) == 2 && hashes[0] != hashes[1] {
-			t.Errorf("seed %d: traces differ: %x and %x", o.Seed, hashes[0], hashes[1])
+		// Which seeds tear a write changes with the product's event order.
+		first := run()
+		for last := o.Seed + 20; first.Counters["writes_torn"] == 0; first = run() {
+			if o.Seed++; o.Seed > last {
+				t.Fatal("no seed has torn a write")
+			}
+		}
+		if second := run(); first.Hash != second.Hash {
+			t.Errorf("seed %d: traces differ: %x and %x", o.Seed, first.Hash, second.Hash)
 		}
 	}
 }
