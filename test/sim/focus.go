@@ -63,9 +63,7 @@ func (s *Sim) runFocused() {
 	s.spreadKeys()
 	if s.options.Calm {
 		s.clientLoss = 0
-		s.loop.after(time.Second, func() { // once the clients know the ranges and their leaders
-			s.holds.on, s.holds.elections = true, s.counters["elections"]
-		})
+		s.holds.on, s.holds.elections = true, s.counters["elections"]
 	} else {
 		s.net.profile = drawn
 		if s.options.Focus == FocusScenes { // more scenes fit into the run

@@ -26,7 +26,7 @@ func TestReadsOfSeveralKeys(t *testing.T) {
 			})
 		}
 		for _, name := range sometimesInReads {
-			if total[name] == 0 {
+			if total[name] == 0 && len(total) > 0 { // -run may have selected no seed
 				t.Errorf("%s never happened in variant %d", name, i)
 			}
 		}

@@ -191,7 +191,9 @@ func (e *txnEnv) Commit(ctx context.Context, m *core.Commit) (kv.Response, error
 			return r, err
 		}
 	}
-	if chance(e.rand, 0.03) && !s.options.Calm { // a cancelled commit may abandon its locks
+	// A cancellation is a fault. While the commit record or a lock request is in flight, it leaves
+	// the locks to the nodes, which wait longer than a hold lasts before they resolve them.
+	if chance(e.rand, 0.03) && !s.options.Calm {
 		x.cancelled = true
 		s.loop.after(between(e.rand, 0, 10*time.Millisecond), func() {
 			if !e.c.dead {

@@ -1,0 +1,23 @@
+package sim
+
+import (
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/server/clocksync"
+)
+
+// A crash moves all clocks ahead by up to a window. They must then wait for the wall clocks,
+// whatever clients do, or the leads of several crashes would add up.
+func TestClocksReturnToWallTimeAfterACrash(t *testing.T) {
+	testScenario(t, 3, func(s *Sim) {
+		s.splitUp()
+		s.machines[2].crash()
+		s.restart(s.machines[2])
+		s.wait(clocksync.BoundWindow + time.Second)
+		c := s.checker.lease
+		if lead := c.stamp.Wall() - c.highest; lead > (futureReads + clockSlack).Milliseconds() {
+			s.fail("the clocks are still %d ms ahead", lead)
+		}
+	})
+}
