@@ -28,6 +28,8 @@ type client struct {
 	connGen map[ids.NodeID]int
 	sent    map[[2]uint64]bool // writes already sent, by sequence and operation
 	due     time.Duration      // time of the scheduled tick; 0 if unscheduled
+	// arrival is when the last request reaches each node. Only calm runs keep requests in order.
+	arrival map[ids.NodeID]time.Duration
 
 	dead  bool                 // the client has crashed and no longer sends or receives
 	fuse  int                  // transaction requests left until the client dies; 0 means never
@@ -49,7 +51,8 @@ func narrowWindows() []int { return []int{0, 1, 2, 5} }
 
 func newClient(s *Sim, id int) *client {
 	c := &client{sim: s, id: id, rand: s.clientRand, connGen: map[ids.NodeID]int{},
-		sent: map[[2]uint64]bool{}, feeds: map[ids.NodeID]*feed{}}
+		sent: map[[2]uint64]bool{}, feeds: map[ids.NodeID]*feed{},
+		arrival: map[ids.NodeID]time.Duration{}}
 	c.core = core.New(core.Config{
 		Client: s.clientRand.Uint64() | 1, Random: s.clientRand.Uint64,
 		AttemptTimeout: 700 * time.Millisecond, PartBytes: s.options.Txns.PartBytes,
@@ -117,6 +120,10 @@ func (c *client) Send(to ids.NodeID, r *kv.Request) {
 	delay := max(c.stalledUntil-s.loop.now, 0) + s.net.delay()
 	if c.far > 0 && chance(c.rand, 0.5) {
 		delay += between(c.rand, 0, c.far)
+	}
+	if s.options.Calm { // as on a real stream; a release that was late would end the next hold
+		c.arrival[to] = max(c.arrival[to]+1, s.loop.now+delay)
+		delay = c.arrival[to] - s.loop.now
 	}
 	s.loop.after(delay, func() {
 		if n.incarnation != incarnation || c.connGen[to] != life {
