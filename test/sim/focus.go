@@ -50,6 +50,9 @@ func focused(seed uint64, focus Focus, calm bool) Options {
 	if o.Finalize /= 3; calm {
 		o.Expiry, o.ReadPauses, o.Disk, o.Pieces = false, 0, 200*time.Microsecond, 0
 		o.Txns.Deaths, o.Txns.Mishaps, o.Txns.Reservations, o.Finalize = 0, 0, false, 0
+		if focus == FocusPuts { // a deadlock needs two holds and two puts at once
+			o.Duration, o.Txns.Think = 2*time.Second, 2*time.Millisecond
+		}
 	} else if chance(r, 0.4) {
 		o.Dormancy = withDormancy(o).Dormancy
 	}
@@ -63,6 +66,11 @@ func (s *Sim) runFocused() {
 	s.spreadKeys()
 	if s.options.Calm {
 		s.clientLoss = 0
+		for _, t := range s.transactors {
+			if s.options.Focus == FocusPuts { // holds then reach the leaders in different orders
+				t.c.far = 4 * time.Millisecond
+			}
+		}
 		s.holds.on, s.holds.elections = true, s.counters["elections"]
 	} else {
 		s.net.profile = drawn
