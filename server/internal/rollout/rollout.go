@@ -199,6 +199,10 @@ func (c *checker) checkRanges(ctx context.Context, v view) (own []ownRange, err 
 			case !c.selfOnly:
 				err = checkSpare(v, r)
 			case v.lost(d):
+				// A passed check is final, so a pause must not excuse a replica that is missing.
+				if err := c.checkPlaced(v, d); err != nil && v.mayReturn(d) {
+					return nil, err
+				}
 				continue
 			default:
 				err = c.checkPlaced(v, d)

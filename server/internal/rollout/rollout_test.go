@@ -19,7 +19,7 @@ import (
 // fakeCluster has one busy range, which n1 leads. Its strings have one letter for each node.
 type fakeCluster struct {
 	roles  string // voter, learner, incoming, outgoing, or - for no replica
-	states string // up, down, behind, halted, or stale: it does not reach the node under test
+	states string // up, down, quiet for a moment, behind, halted, or stale: it does not reach this node
 	hosts  string // addresses, if they matter
 	under  uint64
 	gap    bool
@@ -28,8 +28,10 @@ type fakeCluster struct {
 func (f *fakeCluster) Status(context.Context, *adminpb.StatusRequest) (*adminpb.StatusReply, error) {
 	reply := &adminpb.StatusReply{Ranges: 1, UnderReplicated: f.under}
 	for i, s := range f.states {
-		reply.Nodes = append(reply.Nodes,
-			&adminpb.NodeStatus{Node: &metapb.NodeDescriptor{NodeId: uint64(i + 1)}, Live: s != 'd'})
+		silent := map[rune]float64{'d': 60, 'q': 6}[s]
+		reply.Nodes = append(reply.Nodes, &adminpb.NodeStatus{
+			Node: &metapb.NodeDescriptor{NodeId: uint64(i + 1)}, Live: silent == 0, SilentSeconds: silent,
+		})
 	}
 	for i, host := range f.hosts {
 		reply.Nodes[i].Node.Address = string(host)
@@ -142,6 +144,8 @@ func TestAPodWaitsOnlyForItsOwnReachabilityAndData(t *testing.T) {
 		"unknown range": {fakeCluster{roles: "vvv", states: "udu", gap: true}, open},
 		"added pod":     {fakeCluster{roles: "vvv-", states: "uudu", hosts: "abcd"}, open},
 		"lost volume":   {fakeCluster{roles: "vvv-", states: "uudu", hosts: "abcc"}, "not been replaced"},
+		"and a pause":   {fakeCluster{roles: "vvv-", states: "uqdu", hosts: "abcc"}, "not been replaced"},
+		"and a failure": {fakeCluster{roles: "vvv-", states: "uddu", hosts: "abcc"}, open},
 		"replacing":     {fakeCluster{roles: "vvoi", states: "uudu", hosts: "abcc"}, "not been replaced"},
 		"behind":        {fakeCluster{roles: "vvv", states: "udb"}, "n3 has not caught up"},
 		"stale DNS":     {fakeCluster{roles: "vvv", states: "usu"}, "n2 does not reach"},

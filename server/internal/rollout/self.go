@@ -3,6 +3,7 @@ package rollout
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -31,6 +32,17 @@ func (v view) lost(d *metapb.RangeDescriptor) bool {
 	}
 	return slices.ContainsFunc(v.GetContests(),
 		func(c *metapb.Contest) bool { return c.GetRangeId() == d.GetRangeId() })
+}
+
+// briefSilence is how long a node may be silent after a restart, or on a busy machine.
+const briefSilence = 20 * time.Second
+
+// mayReturn reports whether a voter of a range has been silent only briefly.
+func (v view) mayReturn(d *metapb.RangeDescriptor) bool {
+	return slices.ContainsFunc(v.GetNodes(), func(n *adminpb.NodeStatus) bool {
+		return !n.GetLive() && n.GetSilentSeconds() < briefSilence.Seconds() &&
+			d.ReplicaOn(n.GetNode().GetNodeId()) != nil
+	})
 }
 
 func (v view) address(node uint64) string {
