@@ -11,7 +11,7 @@ import (
 // A scene is a few concurrent sessions, separated by "|", each of which runs its steps in turn. A
 // step is a letter and the numbers of its keys:
 //
-//	R  a strictly serializable read    P  a put               T  a transaction that writes both keys
+//	R  a strictly serializable read    P  a put               T  a transaction that writes both
 //	V  a view                          E  a put that expires  U  one that only reads the first
 //	G  a get                           S  a pause             L  a change of the key's leader
 //
