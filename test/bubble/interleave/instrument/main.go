@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"go/importer"
 	"go/token"
+	"go/types"
 	"io"
 	"log"
 	"os"
@@ -48,14 +49,11 @@ func writeOverlay(dir string, patterns []string) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
-	targets, exports, err := list(patterns)
+	fset, replace, points := token.NewFileSet(), map[string]string{}, 0
+	targets, imports, err := list(fset, patterns...)
 	if err != nil {
 		return err
 	}
-	fset, replace, points := token.NewFileSet(), map[string]string{}, 0
-	imports := importer.ForCompiler(fset, "gc", func(path string) (io.ReadCloser, error) {
-		return os.Open(exports[path])
-	})
 	for _, p := range targets {
 		sources := map[string][]byte{}
 		for _, name := range p.GoFiles {
@@ -82,8 +80,8 @@ func writeOverlay(dir string, patterns []string) error {
 	return errors.Join(err, os.WriteFile(filepath.Join(dir, "overlay.json"), overlay, 0o644))
 }
 
-// list returns the packages that match the patterns, and the export data of their dependencies.
-func list(patterns []string) (targets []listedPackage, exports map[string]string, err error) {
+// list returns the packages that match the patterns, and an importer of their dependencies.
+func list(fset *token.FileSet, patterns ...string) ([]listedPackage, types.Importer, error) {
 	args := []string{"list", "-export", "-deps", "-json"}
 	cmd := exec.Command("go", append(args, patterns...)...)
 	cmd.Stderr = os.Stderr
@@ -91,7 +89,8 @@ func list(patterns []string) (targets []listedPackage, exports map[string]string
 	if err != nil {
 		return nil, nil, fmt.Errorf("go list: %w", err)
 	}
-	exports = map[string]string{}
+	var targets []listedPackage
+	exports := map[string]string{}
 	for d := json.NewDecoder(bytes.NewReader(text)); d.More(); {
 		var p listedPackage
 		if err := d.Decode(&p); err != nil {
@@ -101,5 +100,7 @@ func list(patterns []string) (targets []listedPackage, exports map[string]string
 			targets = append(targets, p)
 		}
 	}
-	return targets, exports, nil
+	return targets, importer.ForCompiler(fset, "gc", func(path string) (io.ReadCloser, error) {
+		return os.Open(exports[path])
+	}), nil
 }

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"go/importer"
 	"go/token"
 	"regexp"
 	"strconv"
@@ -16,7 +15,10 @@ var (mu sync.RWMutex; a, b atomic.Bool; c chan int; group sync.WaitGroup)
 func TestEachOperationGetsItsPoints(t *testing.T) {
 	t.Parallel()
 	fset := token.NewFileSet()
-	imports := importer.ForCompiler(fset, "gc", nil)
+	_, imports, err := list(fset, "sync", "sync/atomic")
+	if err != nil {
+		t.Fatal(err)
+	}
 	reach := regexp.MustCompile(`points__\[(\d+)\]\.Reach\(\)|after__\((\d+)`)
 	for source, want := range map[string]string{
 		"mu.Lock(); mu.Unlock()":          "[before Lock]; mu.Lock(); mu.Unlock(); [after Unlock]",
