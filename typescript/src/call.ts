@@ -156,6 +156,8 @@ export class Call {
     // At a node's limit of watches, a new connection lets a load balancer choose another node.
     const throttled = "code" in error && error.code === "OVERLOADED" && !this.request.stream;
     if (!throttled) exchange.noteFailure(error, true);
+    // Only the user can correct the endpoints, so this cause counts even if it comes late.
+    if (error instanceof ForeignCluster) this.#last = { target: exchange.target, cause: error };
     if (attempt === this.#latest) this.#retry(exchange.target, error, throttled);
   }
 
@@ -274,11 +276,8 @@ export class Call {
     const unreachable = cause instanceof Failure && cause.unreachable;
     // An attempt that the deadline cuts short says little, and so does a closed port.
     const telling = now() < this.#due() && !(unreachable && this.#last?.cause instanceof Refusal);
-    // Only the user can correct the endpoints, so no other cause hides that one.
     const hides = this.#last?.cause instanceof ForeignCluster;
-    if (!this.#last || cause instanceof ForeignCluster || (telling && !hides)) {
-      this.#last = { target, cause };
-    }
+    if (!this.#last || (telling && !hides)) this.#last = { target, cause };
     if (cause instanceof Refusal) this.#refusals.push(cause);
     else this.#reached ||= !unreachable;
     if (!throttled || this.#failures % throttledAttempts === 0) this.tried.push(target);

@@ -49,6 +49,21 @@ testWithTwo("no call continues in an unrelated cluster, of either release", asyn
   assert.equal(current.sent.split("Flotilla-Follows").length - 1, current.count(""));
 });
 
+testWithTwo("an unrelated cluster is named although it answers late", async (rig, other) => {
+  const relay = await rig.relay();
+  const db = rig.connect(relay.address, { timeoutMs: 3000 });
+  await db.get("site");
+  const done = gate();
+  relay.onResponse = () => {
+    const next = gate();
+    relay.onRequest = () => next.resolve();
+    return Promise.race([next, done]);
+  };
+  relay.cut(other);
+  await assert.rejects(db.get("site"), /has not taken over from this/);
+  done.resolve();
+});
+
 testWithTwo("an endpoint that turns to an unrelated cluster is avoided", async (rig, other) => {
   const relays = await times(2, () => rig.relay());
   const db = rig.connect(relays.map((relay) => relay.address));
