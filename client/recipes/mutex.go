@@ -39,9 +39,9 @@ func NewMutex(c *client.Client, name []byte) *Mutex {
 // fails, is still running or is outdated, that call reads the lock itself.
 func (m *Mutex) Prefetch(ctx context.Context) {
 	l := m.queue
-	_ = l.c.View(ctx, func(r client.Reader) error {
-		if _, err := r.Get(l.ticket); errors.Is(err, client.ErrNotFound) {
-			l.absent.Store(uint64(r.Snapshot()))
+	_ = l.c.Txn(ctx, func(tx *client.Tx) error { // a view would first collect the clocks
+		if _, err := tx.Get(l.ticket); errors.Is(err, client.ErrNotFound) {
+			l.absent.Store(uint64(tx.Snapshot()))
 		}
 		return nil
 	})
