@@ -42,11 +42,13 @@ func TestTheAPIReadsDistantRangesThatAreWrittenAllTheTime(t *testing.T) {
 			t.Logf("%d rows in %v", len(page.GetRows()), time.Since(began))
 			return len(page.GetRows()), time.Since(began) / roundTrip
 		}
-		// A conflict adds a verification, and a second read.
-		if rows, trips := read(0); rows != len(keys) || trips > 24 {
+		// A round that waits for the writes in flight (2), a request to the node that holds the span (1),
+		// its hold, which waits for them too (2), its round (1), and pages for the row and the next (2).
+		// The first read has more pages, and both nodes look up the ranges.
+		if rows, trips := read(0); rows != len(keys) || trips > 20 {
 			t.Errorf("the whole span has %d rows, and took %d round trips", rows, trips)
 		}
-		if rows, trips := read(1); rows != 1 || trips > 6 {
+		if rows, trips := read(1); rows != 1 || trips > 8 {
 			t.Errorf("a page of %d rows took %d round trips", rows, trips)
 		}
 	})
@@ -95,8 +97,8 @@ func readQueue(c *cluster, reverse bool) {
 	})
 	c.must(err)
 	trips := int(time.Since(began) / roundTrip)
-	if c.t.Logf("%d rows in %d round trips", len(page.GetRows()), trips); trips > 40 {
-		c.t.Error("want at most 40 round trips")
+	if c.t.Logf("%d rows in %d round trips", len(page.GetRows()), trips); trips > 20 {
+		c.t.Error("want at most 20 round trips")
 	}
 }
 

@@ -135,9 +135,9 @@ var _ = register("spans",
 			})
 		},
 	},
-	spanCommand("", 9, "scan"),
-	spanCommand("", 9, "scan", "--reverse"),
-	spanCommand("", 9, "count"),
+	scanCommand("scan"),
+	scanCommand("scan", "--reverse"),
+	scanCommand("count"),
 	spanCommand("`flotilla kv export` of 100 ranges", 11, "export"),
 	operation{
 		name: "flotilla kv del, N ranges", n: 10, regions: 10, client: 9,
@@ -255,4 +255,12 @@ func spanCommand(manual string, limit int, args ...string) operation {
 			}
 		},
 	}
+}
+
+// scanCommand is a spanCommand whose first round checks the whole span, and so needs all its ranges.
+// A new client's first lookup returns 64, so 100 take a second lookup besides the further page.
+func scanCommand(args ...string) operation {
+	o := spanCommand("", 10, args...)
+	o.regions, o.growth = 7, 2
+	return o
 }
