@@ -47,6 +47,7 @@ type read struct {
 	// Used on the caller's goroutine; see read_lease.go.
 	expires    bool           // the range has versions with an expiry
 	handled    bool           // answered, or handed to another goroutine
+	inline     bool           // answered
 	slow       bool           // must go to the Raft worker
 	cached     bool           // a get that uses the row cache instead of bypassing it
 	hash       uint64         // hash of a get's key

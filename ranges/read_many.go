@@ -3,6 +3,7 @@ package ranges
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"unsafe"
@@ -13,6 +14,9 @@ import (
 
 // maxNodeReadBytes limits the values in the response to a kv.VerbNodeRead request.
 const maxNodeReadBytes = 1 << 20
+
+// nodeReadStep limits the memory that it reserves ahead of its values.
+const nodeReadStep = 16 << 10
 
 // nodeRead is a kv.VerbNodeRead request in progress. It consists of an ordinary get for each key
 // that it reads, and a refresh for each range in which it checks any, so it needs no safety
@@ -25,6 +29,7 @@ type nodeRead struct {
 
 	mu       sync.Mutex
 	reserved int // the part of the response's DataBytes that is known so far
+	granted  int // the DataBytes for which there is memory
 }
 
 // nodeGet is one get of a nodeRead.
@@ -33,6 +38,15 @@ type nodeGet struct {
 	of       *nodeRead
 	reserved int
 }
+
+// nodeScratch has empty, zeroed slices for the gets of one nodeRead. Allocating them would take a
+// fifth of its time.
+type nodeScratch struct {
+	gets  []nodeGet
+	reads []read
+}
+
+var nodeScratches = sync.Pool{New: func() any { return new(nodeScratch) }}
 
 // nodeGetBytes is the memory that a get needs while it runs.
 const nodeGetBytes = int(unsafe.Sizeof(nodeGet{}) + unsafe.Sizeof(read{}))
@@ -103,16 +117,24 @@ func (g *nodeGet) Reserve(size int) *kv.Response {
 	defer n.mu.Unlock()
 	total := n.reserved + size - g.reserved
 	limit := min(cmp.Or(n.req.ResponseLimit, maxNodeReadBytes), maxNodeReadBytes)
-	if total > int(limit) || n.reserveMemory(total) != nil {
+	if total > int(limit) {
 		return overloaded()
+	}
+	if total > n.granted { // the node's budget is too costly to consult for each key
+		ahead := min(2*total, total+nodeReadStep, int(limit))
+		if n.reserveMemory(ahead) != nil {
+			return overloaded()
+		}
+		n.granted = ahead
 	}
 	n.reserved, g.reserved = total, size
 	return nil
 }
 
 func (n *nodeRead) submitGets(t *Table) {
-	req, gets := n.req, make([]nodeGet, len(n.req.Checks))
-	b := &leaseReads{table: t, list: make([]read, 0, len(gets))}
+	req, scratch := n.req, nodeScratches.Get().(*nodeScratch)
+	gets := slices.Grow(scratch.gets, len(req.Checks))[:len(req.Checks)]
+	b := &leaseReads{table: t, list: slices.Grow(scratch.reads, len(gets))}
 	done := n.gotKey
 	var asleep map[*dormant.Entry]bool
 	for i, c := range req.Checks {
@@ -145,6 +167,16 @@ func (n *nodeRead) submitGets(t *Table) {
 	if len(b.list) > 0 {
 		b.begin()
 	}
+	// A get that was not answered on this goroutine may still be in use.
+	for i := range gets {
+		if i >= len(b.list) || !b.list[i].inline {
+			return
+		}
+	}
+	clear(gets)
+	clear(b.list)
+	scratch.gets, scratch.reads = gets[:0], b.list[:0]
+	nodeScratches.Put(scratch)
 }
 
 func (n *nodeRead) gotKey(resp *kv.Response) {
