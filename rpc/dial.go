@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/flotilla-kv/flotilla/internal/netdial"
+	"github.com/flotilla-kv/flotilla/internal/rawconn"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
 )
 
@@ -88,7 +89,7 @@ func NewServer(opts ...grpc.ServerOption) *grpc.Server {
 // in the environment and resolves the address on every attempt. The caller must close it.
 func Dial(addr string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	conn, err := grpc.NewClient("passthrough:///"+addr, append([]grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(rawconn.Credentials(insecure.NewCredentials())),
 		grpc.WithDefaultCallOptions(
 			grpc.ForceCodecV2(framecodec.Codec{}),
 			grpc.MaxCallRecvMsgSize(MaxMessageBytes),
