@@ -64,6 +64,9 @@ type cluster struct {
 	lastSet uint64                         // most recently assigned ID
 	fewest  fewestVoters                   // cached for Driver.Quorums
 
+	completeAt time.Duration // when the directory first had no gaps, or never
+	confirmed  bool          // see confirmDirectory
+
 	// The ranges that need a change; see cluster_queue.go.
 	repairQueue  *btree.BTreeG[repairItem]
 	checkQueue   *btree.BTreeG[repairItem]
@@ -147,6 +150,7 @@ func newCluster(cfg Config, now time.Duration) *cluster {
 		settings:     &metapb.PlacementSettings{},
 		unbalanced:   true,
 		balanceAt:    never,
+		completeAt:   never,
 	}
 	restOrder := func(a, b rangeTimer) bool {
 		return a.until < b.until || a.until == b.until && a.id < b.id

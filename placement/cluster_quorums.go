@@ -2,6 +2,7 @@ package placement
 
 import (
 	"math"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/placement/rules"
@@ -11,11 +12,13 @@ import (
 // has more members than that. A view's snapshot therefore needs the clocks of all these nodes but
 // spare (client/core/clocks.go). It returns no nodes while the directory is incomplete.
 //
-// The directory lags, but by at most one membership change per range. Only a driver commands such a
-// change, and only for the generation that it has seen. A change demotes at most one voter, and
-// promotes only a learner, whose node is already listed. So a range with v voters in the directory
-// has at least v-1, and its quorums exceed (v-1)/2. The rules count too, because a new driver may
-// have an old descriptor from a replica that missed its removal.
+// A confirmed directory lags by at most one membership change per range. Only a driver commands
+// such a change, and only for the generation that it has seen. A change demotes at most one voter,
+// and promotes only a learner, whose node is already listed. So a range with v voters in the
+// directory has at least v-1, and its quorums exceed (v-1)/2. The rules count too, as a margin.
+//
+// Until then (confirmDirectory), a range may have a single voter on any node, even on one that the
+// driver takes for dead. So all nodes are listed, and none is spared.
 //
 // A write that committed before the directory's descriptor needs no quorum: the report of that
 // descriptor carried a stamp above it to this node.
@@ -27,15 +30,43 @@ func (d *Driver) Quorums() (nodes []ids.NodeID, spare int) {
 	if !d.Active() || d.Collecting() || c.dir.gaps() > 0 {
 		return nil, 0
 	}
+	// A mark that no majority has confirmed may be of any age.
+	unsure := !c.confirmed || c.doubtful > 0
 	for _, id := range c.order {
-		if n := c.nodes[id]; n.holds.Len() > 0 || !n.gone() && n.phase != phaseDead {
+		if n := c.nodes[id]; n.holds.Len() > 0 || !n.gone() && (unsure || n.phase != phaseDead) {
 			nodes = append(nodes, id)
 		}
 	}
-	if c.doubtful > 0 { // a mark that no majority has confirmed may be of any age
+	if unsure {
 		return nodes, 0
 	}
 	return nodes, max(c.fewestVoters()-1, 0) / 2
+}
+
+// confirmAfter outlasts a leader without a quorum, which steps down within two election timeouts,
+// and the presumption that voters have a mark.
+const confirmAfter = presumeFor
+
+// confirmDirectory notes, once per tenure, that the directory has no deposed leader's descriptor.
+//
+// Such a descriptor may be of any age: a node keeps its unsent reports during a partition, and
+// after a pause it still believes that it leads. Nothing supersedes it while the range's real
+// leader is out of reach. So every leader must still count all its ranges as its own, confirmAfter
+// after the directory became complete.
+//
+// This assumes that the Raft timers of a node which keeps reporting run for some of that time.
+func (c *cluster) confirmDirectory() {
+	if c.confirmed || c.dir.gaps() > 0 {
+		return
+	}
+	if c.completeAt == never {
+		c.completeAt = c.now
+	}
+	due := c.completeAt + confirmAfter
+	c.confirmed = c.now >= due && c.leaderUnknown.Len() == 0 && c.doubtful == 0 &&
+		!slices.ContainsFunc(c.order, func(id ids.NodeID) bool {
+			return c.nodes[id].leads.Len() > 0 && c.nodes[id].matchedAt < due
+		})
 }
 
 // fewestVoters is a result of cluster.fewestVoters, and what it depends on.

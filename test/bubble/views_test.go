@@ -96,7 +96,7 @@ func (v *views) place(written, others []uint64) {
 		}
 		return left
 	})
-	time.Sleep(time.Second) // a new driver collects its reports
+	time.Sleep(7 * time.Second) // a new driver spares no node until it has confirmed its directory
 }
 
 // apart calls set for the links between a group of nodes and the others.
