@@ -78,7 +78,7 @@ func (t *tenure) catchUp(ctx context.Context) error {
 		}
 		to, err := t.completeNow(ctx)
 		if err != nil || to <= from {
-			return err
+			return t.reclaim(ctx, err, from) // a load's note may not fit either
 		}
 		if err := t.awaitLease(ctx, to); err != nil {
 			return err

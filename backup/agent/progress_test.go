@@ -148,6 +148,32 @@ func TestAFullTargetIsPrunedWithoutWriting(t *testing.T) {
 	}
 }
 
+func TestAFullTargetIsPrunedForTheNoteOfALoad(t *testing.T) {
+	scenario(t, Config{BaseInterval: time.Minute}, func(t *testing.T, c *fakeCluster, a *running) {
+		c.put("k")
+		c.pass(3 * time.Minute)
+		must(t, a.stop())
+		c.pass(time.Hour)
+		var freed atomic.Bool
+		c.target.SetFaults(func(op target.Op, name string) target.Fault {
+			freed.CompareAndSwap(false, op == target.OpDelete && strings.Contains(name, "/part/"))
+			return target.NoFault
+		})
+		b := c.through(func(context.Context, string) error {
+			if freed.Load() {
+				return nil
+			}
+			return syscall.ENOSPC
+		})
+		var marker record.Restore
+		marker.Name = record.ImportMarker + "1"
+		c.with(func() { c.markers = []record.Restore{marker} })
+		at := c.put("k")
+		must(t, c.runOnce(Config{Backup: b, Retention: history.Retention{Keep: time.Hour}}))
+		c.mustRestore(at)
+	})
+}
+
 func TestARunByHandWithoutARecordKeepsTheRetention(t *testing.T) {
 	usual := Config{Retention: history.Retention{Keep: 720 * time.Hour, Weekly: 8}}
 	scenario(t, usual, func(t *testing.T, c *fakeCluster, a *running) {
