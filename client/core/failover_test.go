@@ -396,6 +396,27 @@ func TestRestartedNodeIsFoundWithinARedial(t *testing.T) {
 	u.idle()
 }
 
+// A collector of clocks would otherwise wait a whole round's timeout for a node that stays silent.
+func TestSilenceIsNoticedPromptlyOnANewStream(t *testing.T) {
+	t.Parallel()
+	c := New(Config{Client: 1, Random: func() uint64 { return 0 }},
+		recorder{send: func(ids.NodeID, *kv.Request) {}})
+	silence := func(began time.Duration) (now time.Duration) {
+		ended := false
+		c.callNode(began, 1, kv.CollectClocks(kv.ClocksPing), 0, func(*kv.Response) { ended = true })
+		for !ended {
+			now = c.Next()
+			c.Tick(now)
+		}
+		return now - began
+	}
+	first := silence(1)
+	c.Lost(1+first, 1)
+	if second := silence(1 + first + lostTime); second != first {
+		t.Errorf("silence was noticed after %v on a new stream, and after %v on the first", second, first)
+	}
+}
+
 // The client's own process is paused for a while.
 func TestLateTimersDoNotCountAsSilence(t *testing.T) {
 	t.Parallel()

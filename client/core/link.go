@@ -254,6 +254,7 @@ func (c *Core) Lost(now time.Duration, n ids.NodeID) {
 	c.markLost(now, n)
 	k := c.link(n)
 	k.leaving = false
+	c.timers.disarm(&k.alarm) // it may be set for a reset, long after the next stream needs a ping
 	c.forgetStamp(n)
 	c.cancelled.lost(c, k)
 	if k.ping != 0 {
