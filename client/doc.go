@@ -28,7 +28,8 @@
 //
 // # Guarantees
 //
-// Single-key operations are linearizable. Transactions, GetAll and scans are strictly serializable.
+// Single-key operations are linearizable. Transactions, GetAll and scans of up to 1,024 ranges are
+// strictly serializable; [Client.GetAll] has an exception for keys that keep expiring.
 // A range deletion operates on one snapshot, however many ranges it covers.
 //
 // # Deadlines and retries

@@ -11,6 +11,10 @@ import (
 //
 // It takes one round trip, with one request per node. If one of the keys is being written, it takes
 // three, and delays the writers of the keys for one of them.
+//
+// Nothing can delay an expiry. After two such attempts, the call therefore orders the expiries that
+// overlap it by its timestamp alone, and another client may see them in a different order. So do
+// scans and read-only transactions.
 func (c *Client) GetAll(ctx context.Context, keys ...[]byte) ([]Result, error) {
 	return c.txns.GetAll(ctx, keys...)
 }
