@@ -80,6 +80,21 @@ func TestAnOlderTransactionEndsAHold(t *testing.T) {
 	wantCode(t, again.resp, kv.CodeOK)
 }
 
+// Over a long link, every commit of two rounds sends a heartbeat before its last request.
+func TestOnlyAnOlderSlowCommitEndsAHold(t *testing.T) {
+	t.Parallel()
+	p, l, older := quietPair(t)
+	wantCode(t, l.do(holdRequest("x", 9, l.stamp())), kv.CodeOK)
+	l.do(&kv.Request{Verb: kv.VerbHeartbeat, Key: key("x"), Identity: p.id, Limit: 1000})
+	lock := p.lockRequest("x", "v", 1)
+	lock.Age = l.table.afterAllStamps()
+	if r := l.do(lock); !r.RefusedByHold() {
+		t.Fatalf("a younger commit got %+v", r)
+	}
+	lock.Age = older
+	wantCode(t, l.do(lock), kv.CodeOK)
+}
+
 func TestAHoldWaitsForOlderWritesButNotForReservations(t *testing.T) {
 	t.Parallel()
 	_, l, age := quietPair(t)

@@ -310,8 +310,11 @@ const (
 	// briefTrips extends it by round trips between nodes: one for the writes in flight, one for the
 	// response and the release, two for the verification, and one for a range that grants later.
 	briefTrips = 5
-	// A trip counts as long as the range's last commit, up to maxBriefTrip. On slow disks or under
-	// overload, no reservation would otherwise outlast the writes in flight.
+	// lockTrips extends it further, because a lock in flight lasts longer than a write: its client
+	// must request the commit record, and then the resolution. These trips wait for no disk.
+	lockTrips = 3
+	// Each of briefTrips counts as long as the range's last commit, up to maxBriefTrip. On slow
+	// disks or under overload, no reservation would otherwise outlast the writes in flight.
 	maxBriefTrip = 500 * time.Millisecond
 	// briefCooldown is how long a range refuses brief reservations after a granted one times out.
 	briefCooldown = time.Second
@@ -330,7 +333,8 @@ func (v *reservation) cancelBrief() {
 }
 
 func (r *Replica) briefTimeout() time.Duration {
-	return briefTimeout + briefTrips*max(r.table.cfg.RoundTrip(), min(r.pending.took, maxBriefTrip))
+	trip := r.table.cfg.RoundTrip()
+	return briefTimeout + lockTrips*trip + briefTrips*max(trip, min(r.pending.took, maxBriefTrip))
 }
 
 // expireBrief ends the brief reservations that have timed out.
@@ -351,6 +355,9 @@ func (r *Replica) expireBrief(now time.Duration) {
 // preemptBrief cancels other transactions' brief reservations if w belongs to a slow commit (one
 // that sends heartbeats). Otherwise a reservation would cause w to be refused, and the whole commit
 // would have to start again.
+//
+// If w has an age, that decides against holds instead (write.outranksHolds). Over a long link every
+// commit of two rounds is slow, so a stream of them would end every hold.
 func (w *write) preemptBrief() {
 	r := w.r
 	if len(r.txns.reserved) == 0 ||
@@ -358,7 +365,7 @@ func (w *write) preemptBrief() {
 		return
 	}
 	for _, v := range r.txns.reserved {
-		if v.brief() && v.req.Ticket != w.req.Ticket {
+		if v.brief() && v.req.Ticket != w.req.Ticket && (!v.req.IsHold() || w.req.Age == 0) {
 			v.cancelBrief()
 		}
 	}
