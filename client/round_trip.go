@@ -32,8 +32,10 @@ func (r *roundTrips) noteGreeting(header metadata.MD) {
 	}
 }
 
+func (r *roundTrips) betweenNodes() time.Duration { return time.Duration(r.between.Load()) }
+
 func (r internalClient) RoundTrip() time.Duration {
 	trips := &r.c.roundTrips
 	return min(time.Duration(trips.quickest.Load()), roundtrip.Supported) +
-		min(time.Duration(trips.between.Load()), roundtrip.Supported)
+		min(trips.betweenNodes(), roundtrip.Supported)
 }

@@ -77,8 +77,8 @@ type Core struct {
 	epoch   uint64 // see SetEpoch
 
 	exceedsQuotas bool
-	assumedRTT    time.Duration // see AssumeRoundTrip
-	nodeRTT       time.Duration // see SetNodeRoundTrip
+	assumedRTT    time.Duration        // see AssumeRoundTrip
+	nodeRTT       func() time.Duration // see SetNodeRoundTrip
 	version       version.Cluster
 
 	now        time.Duration // time of the current step

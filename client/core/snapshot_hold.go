@@ -22,11 +22,11 @@ import (
 // to write. Transactions reserve in key order, and so does a reader if it has the time.
 
 const (
-	// A node keeps a hold for holdTime, plus five round trips to its peers. One of those is for the
-	// writes in flight.
-	holdTime, holdTrips = 100 * time.Millisecond, 4
-	// maxSlowHolds is how many held rounds may fail after holdTime before the client counts as
-	// distant.
+	// A node keeps a hold for holdTime, plus holdTrips round trips to its peers. The client may
+	// use clientTrips of those, and the others are for the writes and locks in flight.
+	holdTime, holdTrips, clientTrips = 100 * time.Millisecond, 8, 4
+	// maxSlowHolds is how many held rounds may outlast their holds and fail before the client
+	// counts as distant.
 	maxSlowHolds = 3
 	// maxExactHolds is how many held rounds may fail before expiries are suspected.
 	maxExactHolds = 2
@@ -50,8 +50,15 @@ type holding struct {
 	joinRefused            bool
 }
 
-// SetNodeRoundTrip sets the longest round-trip time between nodes.
-func (c *Core) SetNodeRoundTrip(d time.Duration) { c.nodeRTT = d }
+// SetNodeRoundTrip sets the source of the longest round-trip time between nodes. It must not block.
+func (c *Core) SetNodeRoundTrip(get func() time.Duration) { c.nodeRTT = get }
+
+func (c *Core) nodeRoundTrip() time.Duration {
+	if c.nodeRTT == nil {
+		return 0
+	}
+	return c.nodeRTT()
+}
 
 // isHold reports whether the snapshot's reservations are ordered by age, and end with its checks.
 func (s *snapshot) isHold() bool { return len(*s.stamps) > 0 && !s.reserves }
@@ -61,8 +68,8 @@ func (s *snapshot) isHold() bool { return len(*s.stamps) > 0 && !s.reserves }
 // node's, on behalf of a distant client.
 func (s *snapshot) distant() bool {
 	c := s.core
-	return (c.RoundTrip() > holdTime/2+holdTrips*c.nodeRTT || s.slowHolds >= maxSlowHolds) &&
-		s.req.Flags&kv.FlagBrief == 0
+	far := c.RoundTrip() > holdTime/2+clientTrips*c.nodeRoundTrip()
+	return (far || s.slowHolds >= maxSlowHolds) && s.req.Flags&kv.FlagBrief == 0
 }
 
 // noteFailedHold is called after a round that was not quiet.
@@ -75,7 +82,7 @@ func (s *snapshot) noteFailedHold() {
 		return
 	}
 	took := s.core.now - s.heldSince
-	if s.failedHolds++; took > holdTime {
+	if s.failedHolds++; took > holdTime+holdTrips*s.core.nodeRoundTrip() {
 		s.slowHolds++
 	}
 	if s.failedHolds > maxExactHolds && !s.core.quietReads() {

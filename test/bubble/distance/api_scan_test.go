@@ -42,13 +42,13 @@ func TestTheAPIReadsDistantRangesThatAreWrittenAllTheTime(t *testing.T) {
 			t.Logf("%d rows in %v", len(page.GetRows()), time.Since(began))
 			return len(page.GetRows()), time.Since(began) / roundTrip
 		}
-		// A round that waits for the writes in flight (2), a request to the node that holds the span (1),
-		// its hold, which waits for them too (2), its round (1), and pages for the row and the next (2).
-		// The first read has more pages, and both nodes look up the ranges.
+		// A round that waits for the writes in flight (2), a hold, which waits for them too (2), and
+		// its round, with pages for the row and the next (2). The first read has more pages, and looks up
+		// the ranges.
 		if rows, trips := read(0); rows != len(keys) || trips > 20 {
 			t.Errorf("the whole span has %d rows, and took %d round trips", rows, trips)
 		}
-		if rows, trips := read(1); rows != 1 || trips > 8 {
+		if rows, trips := read(1); rows != 1 || trips > 6 {
 			t.Errorf("a page of %d rows took %d round trips", rows, trips)
 		}
 	})
@@ -122,29 +122,11 @@ func readBesideTransaction(c *cluster, trip time.Duration) {
 	c.w.Separate(trip, nodes[1], nodes[2])
 	c.w.Separate(trip, c.w.Clients, nodes[1], nodes[2])
 	time.Sleep(12 * time.Second) // for the estimates of round-trip times
-	written := keys[:3]          // one for each leader
-	update := func(tx *client.Tx) error {
-		for _, key := range written {
-			tx.Put(key, one)
-		}
-		return nil
-	}
 	ctx, stop := context.WithCancel(c.ctx)
 	var writer sync.WaitGroup
 	defer writer.Wait()
 	defer stop()
-	writer.Go(func() {
-		for ctx.Err() == nil {
-			began := time.Now()
-			if err := c.db.Txn(c.ctx, update); err != nil {
-				c.t.Error(err)
-				return
-			}
-			if trips := int(time.Since(began) / trip); trips > 30 {
-				c.t.Errorf("a transaction took %d round trips, want at most 30", trips)
-			}
-		}
-	})
+	writer.Go(func() { c.writeUntil(ctx, keys[:3], trip, 30) }) // one key for each leader
 	for range 5 {
 		time.Sleep(2 * trip)
 		began := time.Now()

@@ -52,16 +52,9 @@ var _ = register("snapshots",
 		}),
 	},
 	operation{
-		// The API's client opens before its node has measured the links, so it counts as distant. Unlike
-		// the Go client, it asks another node to hold the span, and only then reads the first page.
-		name: "API: scan, N written ranges", n: 10, regions: 8, client: 1, growth: 3,
-		manual: "Scan of 100 ranges through the API, written meanwhile",
-		prepare: func(c *cluster, n int) func() {
-			// The first request makes that node open a client, and look up the ranges.
-			call := warmed(written(func(c *cluster, keys [][]byte) { c.apiPage(keys, 0) })(c, n))
-			c.wide(n)
-			return call
-		},
+		name: "API: scan, N written ranges", n: 10, regions: 6, client: 1, growth: 3,
+		manual:  "Scan of 100 ranges through the API, written meanwhile",
+		prepare: written(func(c *cluster, keys [][]byte) { c.apiPage(keys, 0) }),
 	},
 	operation{
 		name: "API: first page, N ranges", n: 10, regions: 4, client: 1,
