@@ -40,17 +40,20 @@ func (f *Flotilla) GetAll(ctx context.Context, keys [][]byte) (found int, err er
 	return found, err
 }
 
-// Snapshot scans the span at a single timestamp.
+// Snapshot scans the span in a view. Client.Scan would hold the writers that are being measured,
+// and an audit needs only whole transactions.
 func (f *Flotilla) Snapshot(
 	ctx context.Context, start, end []byte, see func(key, value []byte),
 ) error {
-	for row, err := range f.client().Scan(ctx, start, end) {
-		if err != nil {
-			return err
+	return f.client().View(ctx, func(r client.Reader) error {
+		for row, err := range r.Scan(start, end) {
+			if err != nil {
+				return err
+			}
+			see(row.Key, row.Value)
 		}
-		see(row.Key, row.Value)
-	}
-	return nil
+		return nil
+	})
 }
 
 // Update runs a function with Client.Txn.
