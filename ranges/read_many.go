@@ -167,9 +167,9 @@ func (n *nodeRead) submitGets(t *Table) {
 	if len(b.list) > 0 {
 		b.begin()
 	}
-	// A get that was not answered on this goroutine may still be in use.
+	// A get that was not answered on this goroutine may still be in use, and so may a paused batch.
 	for i := range gets {
-		if i >= len(b.list) || !b.list[i].inline {
+		if i >= len(b.list) || !b.list[i].inline || t.cfg.Pause != nil {
 			return
 		}
 	}
