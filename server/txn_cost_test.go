@@ -97,9 +97,12 @@ func TestValidationSendsOneRequestPerRange(t *testing.T) {
 		keys[i] = manyKey(i)
 	}
 	before := answered(t, n, kv.VerbRefresh)
-	tx := c.Begin(t.Context()) // the reads of Txn would be quiet, and need no validation
-	_, err := tx.GetAll(keys...)
-	noErrors(t, err, tx.Commit())
+	noErrors(t, c.Txn(t.Context(), func(tx *client.Tx) error {
+		_, err := tx.GetAll(keys...)
+		tx.Put([]byte("a/other"), nil) // without writes, quiet reads would need no validation
+		tx.Put([]byte("z/other"), nil)
+		return err
+	}))
 	if sent := answered(t, n, kv.VerbRefresh) - before; sent != 2 {
 		t.Errorf("validating keys in two ranges took %v requests", sent)
 	}
