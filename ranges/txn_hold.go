@@ -26,14 +26,15 @@ import (
 // Every wait therefore leads to an older operation, or to one that waits for no hold.
 //
 // A reader may lie about its age, so the node limits the damage. A write passes all holds once it
-// has waited for the timeout of one, and no hold counts as older than maxHoldAge.
+// has waited for the timeout of one, and a hold's age is limited (maxHoldAge).
 //
 // Safety does not depend on a hold stopping anything. Every write and lock is announced, and an
 // announcement clears latch.Pause.Stable.
 
 const (
-	// maxHoldAge is the age from which a transaction wins against every new hold.
-	maxHoldAge = time.Second
+	// maxHoldAge is the age from which a transaction wins against every new hold. Over long links,
+	// an honest reader may need longer, so the limit is at least the timeout of honestHolds holds.
+	maxHoldAge, honestHolds = time.Second, 4
 	// maxPauses limits the keys and spans that readers hold in one range.
 	maxPauses = 16 * kv.MaxHoldChecks
 )
@@ -63,7 +64,8 @@ func (v *reservation) hold(s *state) {
 	v.eachCheck(s.desc, func(_ int, c kv.Check) {
 		v.pauses = append(v.pauses, latch.Pause{Span: spanOf(c), Ticket: v.req.Ticket})
 	})
-	age := max(v.req.Age, hlc.New(max(v.age.Wall()-maxHoldAge.Milliseconds(), 0), 0))
+	oldest := max(maxHoldAge, honestHolds*r.briefTimeout())
+	age := max(v.req.Age, hlc.New(max(v.age.Wall()-oldest.Milliseconds(), 0), 0))
 	if canary.On(canary.HoldIgnoresAge) {
 		age = v.age
 	}

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"testing"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -172,6 +173,21 @@ func TestALyingReaderCannotStarveWriters(t *testing.T) {
 	lock := p.lockRequest("x", "v", 1)
 	lock.Age = age
 	wantCode(t, l.do(lock), kv.CodeOK)
+}
+
+// Over long links, a reader that older transactions have delayed needs seconds.
+func TestADistantReaderKeepsItsAgeLonger(t *testing.T) {
+	t.Parallel()
+	p, l, age := quietPair(t)
+	l.table.cfg.RoundTrip = func() time.Duration { return 100 * time.Millisecond }
+	lock := p.lockRequest("x", "v", 1)
+	lock.Age = l.table.afterAllStamps()
+	p.wall += 2 * maxHoldAge.Milliseconds()
+	l.stamp()
+	wantCode(t, l.do(holdRequest("x", 1, age)), kv.CodeOK)
+	if r := l.do(lock); !r.RefusedByHold() {
+		t.Errorf("a younger transaction got %+v", r)
+	}
 }
 
 func TestAnElectionEndsHoldsAndAnswersTheirWriters(t *testing.T) {
