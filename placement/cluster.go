@@ -64,7 +64,7 @@ type cluster struct {
 	lastSet uint64                         // most recently assigned ID
 	fewest  fewestVoters                   // cached for Driver.Quorums
 
-	completeAt time.Duration // when the directory first had no gaps, or never
+	completeAt time.Duration // since when all ranges have had leaders, or never
 	confirmed  bool          // see confirmDirectory
 
 	// The ranges that need a change; see cluster_queue.go.

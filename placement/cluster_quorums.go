@@ -2,7 +2,6 @@ package placement
 
 import (
 	"math"
-	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/placement/rules"
@@ -51,22 +50,33 @@ const confirmAfter = presumeFor
 //
 // Such a descriptor may be of any age: a node keeps its unsent reports during a partition, and
 // after a pause it still believes that it leads. Nothing supersedes it while the range's real
-// leader is out of reach. So every leader must still count all its ranges as its own, confirmAfter
-// after the directory became complete.
+// leader is out of reach. So every leader must list its ranges again, once all ranges have had
+// leaders for confirmAfter. Equal counts would not do, because they include unreported leaders.
 //
 // This assumes that the Raft timers of a node which keeps reporting run for some of that time.
 func (c *cluster) confirmDirectory() {
-	if c.confirmed || c.dir.gaps() > 0 {
+	switch {
+	case c.confirmed:
 		return
-	}
-	if c.completeAt == never {
+	case c.dir.gaps() > 0 || c.leaderUnknown.Len() > 0 || c.doubtful > 0:
+		c.completeAt = never
+		return
+	case c.completeAt == never:
 		c.completeAt = c.now
 	}
 	due := c.completeAt + confirmAfter
-	c.confirmed = c.now >= due && c.leaderUnknown.Len() == 0 && c.doubtful == 0 &&
-		!slices.ContainsFunc(c.order, func(id ids.NodeID) bool {
-			return c.nodes[id].leads.Len() > 0 && c.nodes[id].matchedAt < due
-		})
+	if c.now < due {
+		return
+	}
+	c.confirmed = true
+	for _, id := range c.order {
+		if n := c.nodes[id]; n.leads.Len() > 0 {
+			if n.recountedAt < due && !n.wantFull { // a report in progress may be too old
+				n.recountedAt, n.wantFull = c.now, true
+			}
+			c.confirmed = c.confirmed && !n.wantFull
+		}
+	}
 }
 
 // fewestVoters is a result of cluster.fewestVoters, and what it depends on.

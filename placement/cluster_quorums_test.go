@@ -75,11 +75,14 @@ func TestQuorumsIgnoreADeposedLeadersDescriptor(t *testing.T) {
 		w.moveDriver(2)
 		w.run(outage)
 		d := w.node(2).d
+		counted := uint32(d.cluster.node(1).leads.Len() + 1) // after a pause, it would still count it
 		d.Report(w.now, &metapb.NodeReport{
-			Node: w.node(1).desc, Facts: []*metapb.RangeFact{stale},
-			Leaders: uint32(d.cluster.node(1).leads.Len() + 1), // after a pause, it would still count it
+			Node: w.node(1).desc, Facts: []*metapb.RangeFact{stale}, Leaders: counted,
 		})
-		for range 2 * recountAfter / tick {
+		for i := range 2 * recountAfter / tick {
+			if i == 2*confirmAfter/tick { // it has won another election, and not reported that yet
+				d.Report(w.now, &metapb.NodeReport{Node: w.node(1).desc, Leaders: counted})
+			}
 			if nodes, spare := d.Quorums(); spare > 0 || !slices.Contains(nodes, 5) {
 				t.Fatalf("%s: the driver can spare %d of %v, but a range's only voter is on n5", name, spare, nodes)
 			}
