@@ -32,9 +32,11 @@ import (
 // announcement clears latch.Pause.Stable.
 
 const (
-	// maxHoldAge is the age from which a transaction wins against every new hold. Over long links,
-	// an honest reader may need longer, so the limit is at least the timeout of honestHolds holds.
-	maxHoldAge, honestHolds = time.Second, 4
+	// A transaction wins against every new hold once it is as old as the timeouts of honestHolds
+	// holds, which an honest reader may need over long links. That age is at least maxHoldAge, and
+	// at most maxDistantHoldAge, so that it comes well before the transaction's deadline.
+	honestHolds                   = 4
+	maxHoldAge, maxDistantHoldAge = time.Second, 4 * time.Second
 	// maxPauses limits the keys and spans that readers hold in one range.
 	maxPauses = 16 * kv.MaxHoldChecks
 )
@@ -64,7 +66,7 @@ func (v *reservation) hold(s *state) {
 	v.eachCheck(s.desc, func(_ int, c kv.Check) {
 		v.pauses = append(v.pauses, latch.Pause{Span: spanOf(c), Ticket: v.req.Ticket})
 	})
-	oldest := max(maxHoldAge, honestHolds*r.briefTimeout())
+	oldest := min(max(honestHolds*r.briefTimeout(), maxHoldAge), maxDistantHoldAge)
 	age := max(v.req.Age, hlc.New(max(v.age.Wall()-oldest.Milliseconds(), 0), 0))
 	if canary.On(canary.HoldIgnoresAge) {
 		age = v.age

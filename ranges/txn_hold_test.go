@@ -188,6 +188,11 @@ func TestADistantReaderKeepsItsAgeLonger(t *testing.T) {
 	if r := l.do(lock); !r.RefusedByHold() {
 		t.Errorf("a younger transaction got %+v", r)
 	}
+	l.table.cfg.RoundTrip = func() time.Duration { return time.Second }
+	p.wall += maxDistantHoldAge.Milliseconds()
+	l.stamp()
+	wantCode(t, l.do(holdRequest("x", 1, age)), kv.CodeOK)
+	wantCode(t, l.do(lock), kv.CodeOK)
 }
 
 func TestAnElectionEndsHoldsAndAnswersTheirWriters(t *testing.T) {
