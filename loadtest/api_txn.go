@@ -63,10 +63,10 @@ func (a *API) Transact(
 	}
 }
 
-// Snapshot reads the span at one snapshot.
+// Snapshot reads the span at one snapshot. A read without a limit would hold its writers.
 func (a *API) Snapshot(ctx context.Context, start, end []byte, see func(key, value []byte)) error {
 	spans := []*apipb.Span{{Start: start, End: end}}
-	_, err := a.readAll(ctx, &apipb.ReadRequest{Spans: spans}, see)
+	_, err := a.readAll(ctx, &apipb.ReadRequest{Spans: spans, Limit: 10_000}, see)
 	return err
 }
 
