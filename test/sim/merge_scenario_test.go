@@ -240,6 +240,11 @@ func TestAZoneDies(t *testing.T) {
 			s.within(3*time.Minute, "spreading replicas across zones", func() bool {
 				return s.admins.open() == "" && s.checkPlacement() == nil
 			})
+			// A leader that begins a transfer to a dead node gives up its lease for the term (R5).
+			s.admins.pause(s.admins.driver(), true, func() {})
+			s.within(time.Minute, "pausing placement", func() bool {
+				return s.admins.paused && s.checkPlacement() == nil
+			})
 			for _, zone := range []string{"zone=z0", "zone=z1", "zone=z2"} {
 				var dead []*node
 				for _, n := range s.machines {
