@@ -7,9 +7,10 @@
 //	app.js     the frame, the router, and the view object that a page's module receives
 //	api.js     requests and polling
 //	dom.js     element construction and in-place updates; it only ever sets text
-//	format.js  numbers, times and keys
+//	format.js  numbers, times and keys; its now, never the browser's clock, gives the present
 //	ui.js      tables, cards, dialogs and other components, styled by console.css
 //	list.js    searching, sorting and paging, for every table that can be long
+//	rows.js    keyboard movement between the rows of every table
 //	health.js  the verdict and the findings, which the frame and the pages share
 //	chart.js   time series charts
 //

@@ -3,11 +3,13 @@ package console
 import (
 	"cmp"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"net/http"
 	"strconv"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops/browse"
 )
 
@@ -40,6 +42,7 @@ type keyEntry struct {
 	Expires time.Time `json:"expires,omitzero"`
 	Lease   string    `json:"lease,omitempty"`
 
+	Attached       bool   `json:"attached,omitempty"`
 	Session        string `json:"session,omitempty"`
 	SessionName    string `json:"session_name,omitempty"`
 	SessionUnknown bool   `json:"session_unknown,omitempty"`
@@ -48,7 +51,7 @@ type keyEntry struct {
 func newKeyEntry(e browse.Entry) keyEntry {
 	out := keyEntry{
 		Key: e.Key, Value: e.Value, Size: e.Size, Absent: e.Absent, Version: e.Version,
-		ReadAt: e.ReadAt, Time: e.Time, Expires: e.Expires,
+		ReadAt: e.ReadAt, Time: e.Time, Expires: e.Expires, Attached: e.Attached,
 	}
 	if e.Lease != 0 {
 		out.Lease = fmt.Sprintf("%x", e.Lease)
@@ -92,6 +95,11 @@ func (s *Server) addKeys(b *browse.Browser) {
 	s.Handle("GET /api/keys/keyspaces", func(r *http.Request) (any, error) {
 		names, err := b.Keyspaces(r.Context(), true)
 		return map[string]any{"keyspaces": append([]string{}, names...)}, err
+	})
+	// The editor checks a TTL before it asks for confirmation.
+	s.Handle("GET /api/keys/ttl", func(r *http.Request) (any, error) {
+		ttl, err := parseTTL(r.URL.Query().Get("ttl"))
+		return map[string]string{"ttl": humanize.Period(ttl)}, err
 	})
 	for pattern, h := range map[string]func(keysRequest) (any, error){
 		"GET /api/keys/list": listKeys, "GET /api/keys/value": getKey,
@@ -137,6 +145,9 @@ func getKey(k keysRequest) (any, error) {
 	if out.SessionUnknown = !known; session != nil {
 		out.Session, out.SessionName = session.ID.String(), cmp.Or(session.Name, session.Process)
 	}
+	if !known {
+		out.Attached, _ = k.store.Attached(k.Context(), k.key)
+	}
 	return out, nil
 }
 
@@ -149,14 +160,23 @@ func keyHistory(k keysRequest) (any, error) {
 	return map[string]any{"versions": newKeyEntries(versions), "more": more}, err
 }
 
+func parseTTL(text string) (time.Duration, error) {
+	ttl, ok := humanize.ParseTTL(text)
+	if !ok {
+		return 0, Errorf(http.StatusBadRequest, "the TTL %q is not valid: enter a duration from 1ms to 90 years, such as 30s, 15m or 7d, or none for a key that never expires", text)
+	}
+	return ttl, nil
+}
+
 // writeKey has no unconditional form: without expect, the key must not exist.
-func writeKey(k keysRequest) (any, error) {
+func writeKey(k keysRequest) (_ any, err error) {
 	var w struct {
 		Value     *hexBytes `json:"value_hex"`
 		Expect    uint64    `json:"expect,string"`
 		RestoreAt uint64    `json:"restore_at,string"`
 		Delete    bool      `json:"delete"`
 		Detach    bool      `json:"detach"`
+		TTL       *string   `json:"ttl"`
 	}
 	if err := ReadJSON(k.Request, &w); err != nil {
 		return nil, err
@@ -169,6 +189,14 @@ func writeKey(k keysRequest) (any, error) {
 	} else if w.RestoreAt == 0 && !w.Delete {
 		return nil, Errorf(http.StatusBadRequest, "the write has no value: give value_hex, restore_at or delete")
 	}
+	if w.TTL != nil {
+		if write.TTL, err = parseTTL(*w.TTL); err != nil {
+			return nil, err
+		}
+	}
 	version, err := k.store.Write(k.Context(), write)
+	if errors.Is(err, browse.ErrUnchanged) {
+		return map[string]bool{"unchanged": true}, nil
+	}
 	return map[string]string{"version": strconv.FormatUint(version, 10)}, err
 }

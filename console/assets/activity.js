@@ -24,7 +24,7 @@ const requestsColumn = (share) => numberColumn('Requests', (row) => row.requests
   (n, row) => h('span.request-rate', fmt.rate(n), ui.meter(share(row))));
 const trafficColumns = [['In', 'bytes_in_per_second'], ['Out', 'bytes_out_per_second']].map(([title, field]) =>
   numberColumn(title, (row) => row[field], (n) => `${fmt.bytes(n)}/s`, optional));
-const ageColumn = (title, time) => numberColumn(title, (row) => -Date.parse(time(row)), (t) => muted(fmt.ago(-t)), optional);
+const ageColumn = (title, time) => numberColumn(title, (row) => -new Date(time(row)), (t) => muted(fmt.ago(-t)), optional);
 const callerWords = (c) => `${c.user ?? ''} ${c.address ?? ''}`.trim();
 const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.user ? muted(c.address) : c.address];
 
@@ -153,7 +153,7 @@ function lock(l) {
       muted(l.kind), l.waiting > 0 && ui.badge(`${fmt.count(l.waiting)} waiting`, l.stuck && 'warn'),
       ui.button('How to release', release, 'small')),
     h('.contenders', contender(l.holder, ui.dot(l.stuck ? 'warn' : 'ok', l.kind === 'lock' ? 'Held' : 'Leader'), held(l)),
-      l.waiters.map((w) => contender(w, ui.dot(null, 'Waiting'), w.queued && `for ${seconds((Date.now() - new Date(w.queued)) / 1000)}`))),
+      l.waiters.map((w) => contender(w, ui.dot(null, 'Waiting'), w.queued && `for ${seconds((fmt.now() - fmt.timeOfDay(w.queued)) / 1000)}`))),
     l.waiting > l.waiters.length && muted(`and ${fmt.count(l.waiting - l.waiters.length)} more`));
 }
 
@@ -184,7 +184,7 @@ const locks = (report, view) => [
     columns: [
       textColumn('Session', (s) => s.id, { cell: (s) => h('code', s.id) }),
       textColumn('Client', ownerWords, { grow: true, cell: owner }),
-      ageColumn('Began', (s) => s.began),
+      ageColumn('Began', (s) => fmt.timeOfDay(s.began)),
       numberColumn('TTL', (s) => s.ttl_seconds, fmt.duration, optional),
       numberColumn('Keys', (s) => s.keys, fmt.count, optional),
       numberColumn('Awaits', (s) => s.awaits, fmt.count, optional),

@@ -1,5 +1,7 @@
 // Requests to the console's JSON routes. auth.go explains the session secret.
 
+import { setClock } from './format.js';
+
 // The response that redeems a token carries the secret. Other tabs and reloads find it in storage.
 const delivered = document.querySelector('meta[name=session]');
 if (delivered.content) saved('session', delivered.content);
@@ -40,7 +42,19 @@ export async function request(path, options = {}) {
   throw failure(await response.json().catch(() => ({ error: response.statusText, kind: 'error' })));
 }
 
-export const get = async (path, signal) => (await request(path, { signal })).json();
+// The clock is read again and again, because the browser measures no time while its machine sleeps.
+const clockMillis = 10000;
+const readClock = () => request('/api/clock').then((response) => response.json())
+  .then((clock) => setClock(clock.now_millis, clock.skew_millis), () => {}); // other requests report errors
+const clockRead = readClock();
+setInterval(() => document.hidden || readClock(), clockMillis);
+document.addEventListener('visibilitychange', () => document.hidden || readClock());
+
+// get waits for the first reading of the clock, so that no page draws an age without it.
+export async function get(path, signal) {
+  const [response] = await Promise.all([request(path, { signal }), clockRead]);
+  return response.json();
+}
 
 export async function post(path, body = {}) {
   const headers = { 'Content-Type': 'application/json' };

@@ -9,6 +9,7 @@ import { poll, saved, url } from './api.js';
 import { h, render } from './dom.js';
 import * as fmt from './format.js';
 import * as health from './health.js';
+import { enableRowKeys } from './rows.js';
 import * as ui from './ui.js';
 
 const pages = JSON.parse(document.querySelector('meta[name=pages]').content);
@@ -51,7 +52,7 @@ function newView(root, path, signal) {
         every,
         signal,
         onData(data) {
-          since = Date.now();
+          since = fmt.now();
           setStale(id);
           onData(data);
         },
@@ -203,7 +204,8 @@ function showHelp() {
   const el = ui.dialog('Keyboard shortcuts',
     h('.shortcuts',
       list('Go to', permittedPages().map((p) => [['g', p.name[0]], p.title])),
-      list('Everywhere', [...describe(globalShortcuts), [['Esc'], 'Close a dialog or leave a field']]),
+      list('Everywhere', [...describe(globalShortcuts), [['↑', '↓'], 'Move within a table'],
+        [['Esc'], 'Close a dialog or leave a field']]),
       list('On this page', describe(shortcuts))),
     h('footer', ui.button('Close', () => el.close())));
 }
@@ -284,6 +286,7 @@ addEventListener('storage', () => applyTheme());
 addEventListener('popstate', route);
 addEventListener('click', followLink);
 addEventListener('keydown', handleKey);
+enableRowKeys(main);
 route();
 health.follow(undefined, drawHealth);
 health.watch();

@@ -8,7 +8,7 @@ import * as ui from './ui.js';
 
 const maxEvents = 1000; // in a response
 
-const when = (t) => (new Date(t).toDateString() === new Date().toDateString() ? fmt.time(t) : fmt.dateTime(t));
+const when = (t) => (new Date(t).toDateString() === new Date(fmt.now()).toDateString() ? fmt.time(t) : fmt.dateTime(t));
 
 const tableOf = (events) => ({
   rows: events?.toReversed(),

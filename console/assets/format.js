@@ -57,10 +57,36 @@ export const dateTime = orNone((t) => {
   const d = new Date(t);
   return `${d.getFullYear()}-${pad(d.getMonth() + 1)}-${pad(d.getDate())} ${time(d)}`;
 });
+
+// The browser's clock may be wrong, or be set while a page is open. So the present is a node's last
+// reading plus the time that has elapsed since. skew is the cluster time minus the system clocks.
+let clock;
+export function setClock(clusterTime, skew) {
+  clock = { origin: clusterTime - skew - performance.now(), skew };
+}
+// now is the time by the nodes' system clocks. timeOfDay converts a version's time or an expiry to it.
+export const now = () => (clock ? clock.origin + performance.now() : Date.now());
+export const timeOfDay = (clusterTime) => new Date(clusterTime) - (clock?.skew ?? 0);
+
+const spanUnits = [['d', 86400], ['h', 3600], ['min', 60], ['s', 1]];
+
+// span rounds whole seconds to two units, and omits a zero: "38 s", "1 h 30 min" or "7 d".
+function span(seconds) {
+  const [, step] = spanUnits[spanUnits.findIndex(([, size]) => seconds >= size) + 1] ?? spanUnits.at(-1);
+  let rest = step * Math.round(seconds / step);
+  return spanUnits.flatMap(([unit, size]) => {
+    const n = Math.floor(rest / size);
+    rest -= n * size;
+    return n ? `${count(n)} ${unit}` : [];
+  }).join(' ');
+}
+
+// ago is for a time that has passed, and until for one that has not.
 export const ago = orNone((t) => {
-  const s = Math.floor((Date.now() - new Date(t)) / 1000);
-  return s < 1 ? 'just now' : `${duration(s)} ago`;
+  const s = Math.floor((now() - new Date(t)) / 1000);
+  return s < 1 ? 'just now' : `${span(s)} ago`;
 });
+export const until = orNone((t) => `in ${span(Math.max(1, Math.round((new Date(t) - now()) / 1000)))}`);
 
 const named = { 7: 'a', 8: 'b', 9: 't', 10: 'n', 11: 'v', 12: 'f', 13: 'r', 34: '"', 92: '\\' };
 

@@ -3,14 +3,16 @@
 import { get, poll, post } from './api.js';
 import * as bytes from './bytes.js';
 import { h, render } from './dom.js';
+import { bindingOf, expiryBadge, expiryText, expiryTime, hasExpired, ttlField } from './expiry.js';
 import * as fmt from './format.js';
 import * as ui from './ui.js';
 
 const maxShownBytes = 64 << 10;
 const absent = { absent: true, version: '0', value_hex: '', size: 0 };
 const isWhole = (e) => e.value_hex.length === 2 * e.size;
-const bindingOf = (e) => (e.session ? `session ${e.session}` : e.lease ? `lease ${e.lease}`
-  : e.expires && `expiry (${fmt.dateTime(e.expires)})`);
+const isEditable = (e) => isWhole(e) && !(e.attached && !e.session);
+const modified = (e) => ui.ticking(() => `${fmt.dateTime(e.time)} (${fmt.ago(fmt.timeOfDay(e.time))})`);
+const unconfirmed = new Map(); // the values of a key's saves whose outcome is unknown
 const drafts = new Map(); // unsaved edits, which survive navigation
 addEventListener('beforeunload', (event) => drafts.size && event.preventDefault());
 
@@ -21,6 +23,7 @@ export function showKey(root, key, page, signal) {
   const id = `${keyspace}/${key}`;
   const when = (e) => (keyspace ? `Revision ${e.version}` : fmt.dateTime(e.time));
   let current;
+  let expired; // the entry that was shown, once it has expired and nothing has replaced it
   let failure;
   let history;
   let format;
@@ -28,40 +31,55 @@ export function showKey(root, key, page, signal) {
   // write asks for confirmation, and writes if the key is still as in base. If it is not, the
   // result has the newer entry. earlierBinding is what made the key temporary, if it is gone.
   async function write({ title, action, target = key, base, after, change, explanation, earlierBinding }) {
-    const binding = bindingOf(base);
-    const lost = base.absent && earlierBinding;
+    const chosen = change.delete || change.ttl || change.detach; // the key's lifetime is decided
+    const binding = !chosen && bindingOf(base);
+    const lost = !chosen && base.absent && earlierBinding;
     const permanent = h('input', { type: 'checkbox' });
     const keep = h('input', { type: 'checkbox', checked: true });
-    let newer;
+    const targetID = `${keyspace}/${target}`;
+    let [newer, unchanged, sent] = [];
     const confirmed = await ui.confirm({
       title, action, danger: change.delete,
       body: [h('p', ui.keyText(target), keyspace && ` in keyspace ${keyspace}`), explanation,
         bytes.diff(base, after),
-        !change.delete && binding && h('label.row', keep, `Keep the key's ${binding}`),
+        binding && h('label.row', keep, `Keep the key's ${binding}`),
+        !change.delete && !binding && !lost
+          && h('p', change.ttl ? `The key will expire ${change.ttl} after this write.` : 'The key will never expire.'),
         lost && [ui.notice('warn', `This key was temporary, and is gone. Its ${lost} cannot be kept.`),
           h('label.row', permanent, 'Create a permanent key, which never expires')],
-        !change.delete && base.session_unknown && ui.notice('warn',
-          'The console cannot list all sessions. If this key belongs to one, the write is refused. A key from before the last upgrade may be detached instead.')],
+        !change.delete && base.session_unknown && !base.attached
+          && h('p.muted', 'If a session attached this key before the last upgrade, the console cannot tell, and this write detaches it.')],
       async run() {
         if (lost && !permanent.checked) {
           throw new Error('nothing was written: confirm that the key becomes permanent, or cancel');
         }
         try {
-          await post(api('write', { key: target }), { ...change, expect: base.version, detach: !keep.checked });
+          sent = true;
+          ({ unchanged } = await post(api('write', { key: target }), { detach: !keep.checked, ...change, expect: base.version }));
+          unconfirmed.delete(targetID);
         } catch (error) {
+          if (['unknown-outcome', 'offline'].includes(error.kind)) {
+            unconfirmed.set(targetID, [...unconfirmed.get(targetID) ?? [], after?.value_hex]);
+            throw new Error(`${error.message}. The change may or may not have taken effect, and it is safe to try again.`);
+          }
           if (error.kind !== 'conflict') throw error;
           newer = await get(api('value', { key: target }));
+          newer.own = !newer.absent && unconfirmed.get(targetID)?.includes(newer.value_hex);
         }
       },
     });
-    if (confirmed && !newer) ui.toast(change.delete ? 'The key was deleted.' : 'The key was saved.');
-    if (confirmed) page.reload();
+    if (confirmed && !newer) {
+      ui.toast(change.delete ? `The key ${unchanged ? 'is already' : 'was'} deleted.`
+        : unchanged ? 'The key already has this value.' : 'The key was saved.');
+    }
+    if (sent) page.reload();
     return { done: confirmed && !newer, newer };
   }
 
   const conflict = (base, newer) => `Nothing was written, because the key ${
-    newer.absent ? `has ${bindingOf(base) ? 'expired or ' : ''}been deleted`
-      : base.absent ? 'already exists' : 'has changed since you loaded it'}.`;
+    newer.own ? 'has the value of your earlier save, which did take effect'
+      : newer.absent ? `has ${bindingOf(base) ? 'expired or ' : ''}been deleted`
+        : base.absent ? 'already exists' : 'has changed since you loaded it'}.`;
 
   async function change(options) {
     const base = current;
@@ -87,6 +105,7 @@ export function showKey(root, key, page, signal) {
       value: draft.name, 'aria-label': 'Key', placeholder: 'Key', spellcheck: 'false',
       oninput: () => { draft.name = name.value; },
     });
+    const ttl = ttlField(draft, keyspace);
     const attempt = (action) => async (...args) => {
       try {
         render(problem);
@@ -105,44 +124,53 @@ export function showKey(root, key, page, signal) {
       }));
     const leave = (next) => {
       drafts.delete(id);
-      if (!signal.aborted) page.select(next);
+      if (signal.aborted) return;
+      page.select(next);
+      root.focus({ preventScroll: true }); // the focused button is gone
     };
     const save = attempt(async () => {
       const [target, hex] = [key || bytes.unescape(draft.name), value()];
       if (!target) throw new Error('enter a key');
+      const lifetime = await ttl.read();
+      if (signal.aborted || document.querySelector('dialog')) return; // left, or pressed twice
       const from = key || draft.target === target ? draft.base : absent;
       const { done, newer } = await write({
         title: from.absent ? 'Create this key?' : 'Save this change?', action: from.absent ? 'Create' : 'Save',
-        target, base: from, after: { value_hex: hex, size: hex.length / 2 }, change: { value_hex: hex },
+        target, base: from, after: { value_hex: hex, size: hex.length / 2 }, change: { value_hex: hex, ...lifetime },
         earlierBinding: draft.target === target && draft.earlierBinding,
       });
       if (done) leave(target);
       if (!newer) return;
       Object.assign(draft, { base: newer, target, earlierBinding: bindingOf(from) || draft.earlierBinding });
+      ttl.draw();
       render(problem, ui.notice('warn', conflict(from, newer),
-        ' The other change is shown below, and your text is kept. Saving again replaces that change.'),
+        ' That change is shown below, and your text is kept. Saving again replaces it.'),
       bytes.diff(from, newer));
     });
     render(choice, encodingChoice());
     root.replaceChildren(ui.card({ title: key ? ui.keyText(key) : 'New key', controls: choice },
-      h('.stack', problem, name, area, h('.row',
+      h('.stack', problem, name, area, ttl.element, h('.row',
         ui.button('Save…', save, 'primary'), ui.button('Cancel', () => leave(key)),
         h('span.muted', 'In keys and in Escaped values, \\xff is a byte and \\\\ a backslash.')))));
     (name || area).focus();
   }
 
   function valuePanel() {
+    if (current.absent && expired) {
+      return ui.empty('This key has expired', ui.ticking(() => `It ${expiryText(expired)}, at ${expiryTime(expired)}.`));
+    }
     if (current.absent) return ui.empty('This key does not exist', !stale && 'If it was deleted recently, History can restore it.');
     const hex = current.value_hex.slice(0, 2 * maxShownBytes);
     const cut = current.size > maxShownBytes;
     const views = bytes.views(hex, cut);
     const [chosen, , text] = views.find(([name]) => name === format) ?? views[0];
     return [ui.properties([
-      current.time && ['Modified', `${fmt.dateTime(current.time)} (${fmt.ago(current.time)})`],
+      current.time && ['Modified', modified(current)],
       [keyspace ? 'Revision' : 'Version', current.version],
-      current.expires && ['Expires', fmt.dateTime(current.expires)],
+      current.expires && ['Expiry', [expiryTime(current), ' ', expiryBadge(current)]],
       current.lease && ['Lease', h('code', current.lease)],
       current.session && ['Session', [h('code', current.session), ' ', h('bdi', current.session_name)]],
+      current.attached && !current.session && ['Session', 'The key belongs to a session, so only an administrator can edit it'],
       ['Size', fmt.bytes(current.size)],
     ]), current.size === 0 ? h('p.muted', 'The value is empty.') : [
       h('div', ui.segmented('Format', views, chosen, (name) => { format = name; draw(); })),
@@ -193,8 +221,9 @@ export function showKey(root, key, page, signal) {
     const writable = current && !stale;
     render(root, ui.card({
       title: ui.keyText(key),
+      note: current?.absent && expired && ui.badge('expired', 'bad'),
       controls: writable && [
-        isWhole(current) && ui.button(current.absent ? 'Create' : 'Edit', edit, 'small'),
+        isEditable(current) && ui.button(current.absent ? 'Create' : 'Edit', edit, 'small'),
         !current.absent && ui.button('Delete…', () => change({
           title: 'Delete this key?', action: 'Delete', change: { delete: true },
         }), 'small')],
@@ -211,9 +240,10 @@ export function showKey(root, key, page, signal) {
   if (drafts.has(id) || !key) edit();
   if (!key) return () => {};
   draw();
-  return poll(api('value', { key }), {
+  const reload = poll(api('value', { key }), {
     signal,
     onData(entry) {
+      expired = entry.absent && (hasExpired(current) ? current : expired);
       [current, failure] = [entry, null];
       draw();
     },
@@ -222,4 +252,12 @@ export function showKey(root, key, page, signal) {
       draw();
     },
   });
+  // The key may have been written again, so its expiry is only a reason to read it.
+  let checked;
+  ui.onTick(signal, () => {
+    if (!hasExpired(current) || checked === current.version) return;
+    checked = current.version;
+    reload();
+  });
+  return reload;
 }

@@ -5,6 +5,7 @@
 import { get, poll, stream, url } from './api.js';
 import * as bytes from './bytes.js';
 import { h, render } from './dom.js';
+import { expiryBadge, hasExpired } from './expiry.js';
 import * as fmt from './format.js';
 import { showKey } from './key.js';
 import * as ui from './ui.js';
@@ -25,8 +26,10 @@ export default function mount(view) {
   if (param('key') && !view.query.has('prefix') && param('top') === '') {
     view.setQuery({ prefix: folders(param('key')).at(-1) }); // a link from another page
   }
-  const [list, detail, changes, stores] = [h('div'), h('.key-detail'), h('div'), h('span')];
+  const [list, detail, changes, stores] = [h('div'), h('.key-detail', { tabindex: -1 }), h('div'), h('span')];
   const previous = []; // the starts of the pages before this one
+  const position = () => `${prefix()} ${param('from')}`;
+  const source = () => api('list', { prefix: prefix(), from: param('from') });
   let listing;
   let reloadKey;
   let selection;
@@ -52,8 +55,13 @@ export default function mount(view) {
     reloadList();
   }
 
+  // A button turns from the page that is shown, so it does nothing while another is loading.
+  const pageButton = (text, enabled, start) =>
+    ui.pageButton(text, Boolean(enabled) && (() => listing.position === position() && turn(start())));
+
   function drawList() {
-    const { items, next, error } = listing ?? {};
+    const { items, next, from, error } = listing ?? {};
+    const temporary = items?.some((e) => e.expires || e.lease || e.attached);
     const skip = (folders(prefix()).at(-1) ?? '').length;
     const name = (e) => h('code.key', { title: fmt.key(e.key_hex, 1024), class: e.folder && 'folder' },
       fmt.key(e.key_hex.slice(skip) || e.key_hex));
@@ -72,30 +80,47 @@ export default function mount(view) {
         columns: [
           { title: 'Name', grow: true, cell: (e) => h('span',
             { 'data-hex': !e.folder && e.key_hex, class: !e.folder && e.key_hex === param('key') && 'selected' }, name(e)) },
-          { title: keyspace ? 'Revision' : 'Modified', num: true, cell: (e) => h('span.muted',
-            e.expires && [ui.badge('expires'), ' '], e.lease && [ui.badge('lease'), ' '],
-            e.folder ? '›' : keyspace ? e.version : fmt.ago(e.time)) }],
+          temporary && { title: 'Expiry', num: true, cell: (e) => (e.expires ? expiryBadge(e)
+            : e.lease ? ui.badge('lease') : e.attached && ui.badge('session')) },
+          { title: keyspace ? 'Revision' : 'Modified', num: true, optional: temporary, cell: (e) => h('span.muted',
+            e.folder ? '›' : keyspace ? e.version : ui.ticking(() => fmt.ago(fmt.timeOfDay(e.time)))) }].filter(Boolean),
         empty: ui.empty('No keys here', prefix() ? 'No key that you may read begins with this prefix.'
           : 'Keys appear here as clients write them.'),
       })),
-      (next || param('from')) && h('.pager', h('span.muted', `${items.length} shown`),
-        param('from') && ui.button(previous.length ? 'Previous' : 'First', () => turn(previous.pop()), 'small'),
-        next && ui.button('Next', () => {
-          previous.push(param('from'));
-          turn(next);
-        }, 'small'))]));
+      (next || from) && h('.pager', { key: 'pager' }, h('span.muted', `${items.length} shown`),
+        pageButton(from && !previous.length ? 'First' : 'Previous', from, () => previous.pop()),
+        pageButton('Next', next, () => {
+          previous.push(from);
+          return next;
+        }))]));
   }
 
-  const reloadList = poll(() => api('list', { prefix: prefix(), from: param('from') }), {
+  const reloadList = poll(source, {
     signal: view.signal,
     onData(data) {
-      listing = data;
+      const turned = listing?.position !== position();
+      listing = { ...data, from: param('from'), position: position() };
       drawList();
+      if (!turned) return;
+      list.querySelector('.key-list').scrollTop = 0;
+      if (list.getBoundingClientRect().top < 0) list.scrollIntoView();
     },
     onError(error) {
       listing = { error };
       drawList();
     },
+  });
+  // A key whose expiry has passed may have been written again. Only such rows are updated, and those
+  // that are gone stay marked, so that no row moves under the pointer.
+  ui.onTick(view.signal, async () => {
+    const shown = listing;
+    const due = shown?.items?.filter((e) => !e.checked && hasExpired(e));
+    if (!due?.length) return;
+    for (const e of due) e.checked = true;
+    const { items } = await get(source(), view.signal).catch(() => ({ items: [] }));
+    shown.items = shown.items.map((e) =>
+      (due.includes(e) && items.find((f) => f.key_hex === e.key_hex && f.version !== e.version)) || e);
+    drawList();
   });
   const reload = () => {
     reloadList();
@@ -132,7 +157,7 @@ export default function mount(view) {
     const draw = (state, body) => render(changes, ui.card({ title: 'Changes', note: state, flush: true }, body));
     draw('Connecting', ui.loading());
     stream(api('follow', { prefix: prefix() }), (batch) => {
-      rows = [...batch.changes.reverse().map((e) => ({ time: Date.now(), ...e })), ...rows].slice(0, maxChanges);
+      rows = [...batch.changes.reverse().map((e) => ({ time: fmt.now(), ...e })), ...rows].slice(0, maxChanges);
       count += batch.total;
       timer ||= setTimeout(() => {
         timer = 0;

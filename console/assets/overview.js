@@ -147,7 +147,7 @@ function backupTable(s) {
         { title: 'Target', wrap: true, cell: (b) => [b.target, h('.toned.bad', b.error || b.problem)] },
         { title: 'State', cell: state },
         { title: 'Lag', num: true, cell: (b) => fmt.duration(b.lag_seconds) },
-        { title: 'Base backup', optional: true, cell: (b) => (b.base ? fmt.ago(b.base) : 'none yet') },
+        { title: 'Base backup', optional: true, cell: (b) => (b.base ? fmt.ago(fmt.timeOfDay(b.base)) : 'none yet') },
         { title: 'Verified', optional: true, cell: (b) => (b.verified ? fmt.ago(b.verified) : 'never') },
         { title: 'Agent', optional: true, cell: (b) => b.agent ?? 'none' },
       ],

@@ -56,6 +56,16 @@ export const notice = (tone, ...children) => h('.notice', { class: tone },
 export const button = (text, onclick, kind) => h('button.button',
   { type: 'button', class: kind, onclick }, text); // kind: primary, danger or small
 
+// ticking shows draw(), and draws it again every second. It is for times on a page that does not poll.
+export const ticking = (draw) => h('span.ticking', { ontick: draw }, draw());
+const ticks = new EventTarget();
+export const onTick = (signal, f) => ticks.addEventListener('tick', f, { signal });
+setInterval(() => {
+  if (document.hidden) return;
+  for (const el of document.querySelectorAll('.ticking')) render(el, el.ontick());
+  ticks.dispatchEvent(new Event('tick'));
+}, 1000);
+
 // The pages of nodes and ranges are for administrators, so other users get plain text.
 const adminLink = (href, text) => (cluster.restricted ? text : h('a', { href }, text));
 export const rangeLink = (id) => id > 0 && adminLink(`/ranges/${id}`, `r${id}`);
@@ -156,12 +166,16 @@ function followRow(event) {
   event.currentTarget.querySelector('.row-link').click();
 }
 
+// pageButton is disabled without turn. It then stays in place and keeps the focus, so that pressing
+// Enter once too often does nothing.
+export const pageButton = (text, turn) =>
+  h('button.button.small', { type: 'button', 'aria-disabled': !turn, onclick: turn }, text);
+
 // pager shows the position in a list, and calls onchange with a new offset.
 export const pager = ({ offset, limit, total, onchange }) => total > limit && h('.pager', { key: 'pager' },
-  h('span.muted', `${fmt.interval(offset + 1, Math.min(total, offset + limit))} of ${fmt.count(total)}`),
-  [['Previous', Math.max(0, offset - limit), offset === 0],
-    ['Next', offset + limit, offset + limit >= total]].map(([text, to, off]) =>
-    h('button.button.small', { type: 'button', 'aria-disabled': off, onclick: () => off || onchange(to) }, text)));
+  h('span.muted', { role: 'status' }, `${fmt.interval(offset + 1, Math.min(total, offset + limit))} of ${fmt.count(total)}`),
+  pageButton('Previous', offset > 0 && (() => onchange(Math.max(0, offset - limit)))),
+  pageButton('Next', offset + limit < total && (() => onchange(offset + limit))));
 
 // dialog opens a modal dialog, and returns it. Escape and navigation close it.
 export function dialog(title, ...children) {

@@ -116,8 +116,9 @@ type Entry struct {
 	// below the GC threshold or the compaction revision.
 	ReadAt uint64
 
-	Time, Expires  time.Time // native keys only
+	Time, Expires  time.Time // native keys only, in the cluster time
 	Lease, Created int64     // keyspaces only; Created is a revision
+	Attached       bool      // to a session; set only in listings
 }
 
 // Truncate returns e with at most n bytes of its value.
@@ -188,4 +189,9 @@ var (
 	errStale = ops.Errorf(client.ErrInvalid, "stale reads show only the newest local version: turn them off to write, follow changes or see history")
 	//lint:allow package-var a read-only error
 	errConflict = ops.Errorf(client.ErrConflict, "the key has changed since it was read, so nothing was written")
+
+	// ErrUnchanged is a conflict with a key that already is as the write would leave it, as after
+	// an earlier attempt whose outcome was unknown.
+	//lint:allow package-var a read-only error
+	ErrUnchanged = ops.Errorf(client.ErrConflict, "the key is already as requested, so nothing was written")
 )

@@ -78,7 +78,9 @@ func entriesOf(rows iter.Seq2[client.KeyValue, error]) (all []Entry, _ error) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, nativeEntry(row.Key, nil, row.Version, row.Expires))
+		e := nativeEntry(row.Key, nil, row.Version, row.Expires)
+		e.Attached = row.Attached
+		all = append(all, e)
 	}
 	return all, nil
 }
@@ -176,10 +178,12 @@ func (n *native) write(ctx context.Context, w Write) (uint64, error) {
 	case w.Delete:
 		opts = append(opts, client.ThenDelete())
 	case !w.Detach:
-		// If this is not the expected version, the comparison fails and nothing of it is kept.
 		current, err := n.get(ctx, w.Key)
 		if err != nil {
 			return 0, err
+		}
+		if current.Version != w.Expect {
+			return 0, errConflict
 		}
 		session, known, err := n.sessionOf(ctx, current)
 		if err == nil && !known {
@@ -188,10 +192,17 @@ func (n *native) write(ctx context.Context, w Write) (uint64, error) {
 		if err != nil {
 			return 0, err
 		}
-		if session != nil {
+		switch {
+		case session != nil && w.TTL != 0:
+			return 0, ops.Errorf(client.ErrInvalid, "the key ends with its session, so it cannot have a TTL: leave the TTL empty")
+		case session != nil:
 			return n.writeAttached(ctx, w, session.ID)
+		case w.TTL == 0:
+			opts = append(opts, client.CopyExpiry(current.Expires))
 		}
-		opts = append(opts, client.CopyExpiry(current.Expires))
+	}
+	if w.TTL != 0 {
+		opts = append(opts, client.TTL(w.TTL))
 	}
 	v, err := n.c.CompareAndSwap(ctx, w.Key, nil, w.Value, opts...)
 	if errors.Is(err, client.ErrConflict) {
@@ -202,16 +213,27 @@ func (n *native) write(ctx context.Context, w Write) (uint64, error) {
 
 // refuseAttached fails for a key of a session, which a plain write would make permanent.
 func (n *native) refuseAttached(ctx context.Context, key []byte) error {
+	attached, err := n.attached(ctx, key)
+	if attached {
+		return ops.Errorf(client.ErrInvalid, "the key belongs to a session that only an administrator can find, and would outlive it: let an administrator edit it, or make it permanent with flotilla kv put")
+	}
+	return err
+}
+
+// Attached reports whether a key is marked as a session's. Unlike SessionOf, it works for any user.
+func (s *Store) Attached(ctx context.Context, key []byte) (bool, error) {
+	if n, ok := s.live.(*native); ok {
+		return n.attached(ctx, key)
+	}
+	return false, nil
+}
+
+func (n *native) attached(ctx context.Context, key []byte) (bool, error) {
 	end := append(key[:len(key):len(key)], 0)
 	for row, err := range n.c.Scan(ctx, key, end, client.KeysOnly()) {
-		if err != nil {
-			return err
-		}
-		if row.Attached {
-			return ops.Errorf(client.ErrInvalid, "the key belongs to a session that only an administrator can find, and would outlive it: let an administrator edit it, or make it permanent with flotilla kv put")
-		}
+		return row.Attached, err
 	}
-	return nil
+	return false, nil
 }
 
 func (n *native) writeAttached(ctx context.Context, w Write, id client.SessionID) (uint64, error) {

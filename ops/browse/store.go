@@ -12,8 +12,6 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/ops"
-	"github.com/flotilla-kv/flotilla/ops/clockstep"
-	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
 const (
@@ -149,13 +147,7 @@ func (s *Store) Get(ctx context.Context, key []byte) (Entry, error) {
 	if len(key) == 0 {
 		return Entry{}, errEmptyKey
 	}
-	e, err := s.reader.get(ctx, key)
-	if n, ok := s.reader.(*native); ok && !e.Expires.IsZero() {
-		// The value is useful even if no node reports the skew.
-		clock, _ := clockstep.Show(ctx, n.c, ops.Extend(n.c, time.Second))
-		e.Expires = kv.ExpiryTime(clockstep.Shift(e.Expires.UnixMilli(), -clock.GetSkewMillis()))
-	}
-	return e, err
+	return s.reader.get(ctx, key)
 }
 
 func (s *Store) checkLive(key []byte) error {
@@ -210,10 +202,12 @@ type Write struct {
 	// Detach drops the key's session, lease or expiry, which it keeps otherwise. A session can be
 	// kept only if SessionOf finds it.
 	Detach bool
+	// TTL, if not 0, replaces the expiry of a native key. A key of a session also needs Detach.
+	TTL time.Duration
 }
 
 // Write applies w and returns the new version. If the comparison fails, the error is
-// client.ErrConflict.
+// client.ErrConflict, and possibly also ErrUnchanged.
 func (s *Store) Write(ctx context.Context, w Write) (uint64, error) {
 	if err := s.checkLive(w.Key); err != nil {
 		return 0, err
@@ -231,7 +225,47 @@ func (s *Store) Write(ctx context.Context, w Write) (uint64, error) {
 		}
 		w.Value = old.Value
 	}
-	return s.live.write(ctx, w)
+	if _, ok := s.live.(*native); w.TTL != 0 && (!ok || w.Delete) {
+		return 0, ops.Errorf(client.ErrInvalid, "only the value of a native key can have a TTL: in a keyspace, use a lease")
+	}
+	version, err := s.live.write(ctx, w)
+	if e, ok := errors.AsType[*client.Error](err); ok {
+		// The user chose to write or delete, and knows nothing of the requests that do so.
+		named := *e
+		if named.Verb = "write"; w.Delete {
+			named.Verb = "delete"
+		}
+		return 0, &named
+	}
+	if !errors.Is(err, errConflict) {
+		return version, err
+	}
+	switch same, err := s.matches(ctx, w); {
+	case err != nil:
+		return 0, err
+	case same:
+		return 0, ErrUnchanged
+	}
+	return 0, errConflict
+}
+
+// matches reports whether the key has the value and the lifetime that w would give it.
+func (s *Store) matches(ctx context.Context, w Write) (bool, error) {
+	e, err := s.reader.get(ctx, w.Key)
+	switch {
+	case err != nil:
+		return false, err
+	case w.Delete || e.Absent:
+		return w.Delete && e.Absent, nil
+	case !bytes.Equal(e.Value, w.Value):
+		return false, nil
+	case w.TTL != 0: // nodes round a TTL up to milliseconds, and count it from the version's time
+		return (e.Expires.Sub(e.Time) - w.TTL).Abs() < time.Millisecond, nil
+	case w.Expect != 0 && !w.Detach: // w keeps whatever lifetime the key has
+		return true, nil
+	}
+	attached, err := s.Attached(ctx, w.Key)
+	return e.Expires.IsZero() && e.Lease == 0 && !attached, err
 }
 
 // Follow reports changes to the readable keys with a prefix, until ctx ends or send fails. The

@@ -18,6 +18,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/humanize"
 	"github.com/flotilla-kv/flotilla/ops"
 	"github.com/flotilla-kv/flotilla/ops/browse"
+	"github.com/flotilla-kv/flotilla/ops/clockstep"
 )
 
 // The limits of a report of locks.
@@ -97,7 +98,8 @@ type lockSearch struct {
 	b         *browse.Browser
 	admin     bool
 	prefix    []byte
-	keepAlive func() // reports the progress of the current step
+	keepAlive func()        // reports the progress of the current step
+	offset    time.Duration // the cluster time minus this machine's clock
 
 	mu       sync.Mutex
 	found    map[lockName]map[string]client.Version // each contender's key, and when it queued
@@ -135,6 +137,12 @@ func ListLocksUntilIdle(
 	names := slices.SortedFunc(maps.Keys(s.found), func(a, b lockName) int {
 		return cmp.Or(len(s.found[b])-len(s.found[a]), cmp.Compare(s.oldest(a), s.oldest(b)))
 	})
+	if len(names) > 0 {
+		// If no node reports its time, the local clock is the best estimate.
+		if clock, err := clockstep.Show(ctx, c, ops.Extend(c, time.Second)); err == nil {
+			s.offset = time.Until(client.Version(clock.GetNow()).Time())
+		}
+	}
 	var g errgroup.Group
 	g.SetLimit(ops.Widen(s.c, browse.Parallelism))
 	for _, name := range names[:min(len(names), maxLocks)] {
@@ -244,7 +252,7 @@ func (s *lockSearch) add(ctx context.Context, name lockName) error {
 	l.Waiters = queue[1:min(len(queue), 1+maxWaiters)]
 	if l.Holder.queued != 0 {
 		since, exact := s.acquired(ctx, name, l.Holder)
-		l.HeldSeconds = max(time.Since(since.Time()), time.Millisecond).Seconds()
+		l.HeldSeconds = max(time.Since(since.Time())+s.offset, time.Millisecond).Seconds()
 		l.HeldAtMost = !exact
 	}
 	l.Stuck = l.isStuck()

@@ -14,6 +14,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/recipes"
 	"github.com/flotilla-kv/flotilla/test/testcluster"
 	"github.com/flotilla-kv/flotilla/test/testport"
 )
@@ -34,7 +36,8 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 	c.KillOnCleanup()
 	node.Start()
 	run([]string{"health --wait 60s", "access grant ann read,write app/", "quota set app/ 1MiB",
-		"quota set secret/ 1MiB", "ranges split --at secret/7"}, "--certs", dir, "--user", "root")
+		"quota set secret/ 1MiB", "ranges split --at secret/7", "access grant ann read shared/",
+		"put shared/motd hello", "put secret/plan hidden"}, "--certs", dir, "--user", "root")
 
 	root := openTab(t, startConsole(t, c, "--certs", dir, "--user", "root"))
 	root.waitText(".verdict", "1 of 1 node live")
@@ -57,10 +60,12 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 		if ann.eval("document.body.textContent", &text); strings.Contains(text, "secret") {
 			t.Errorf("%s shows a key that ann may not read: %s", path, text)
 		}
-		if path == "/nodes" || path == "/ranges" {
-			ann.screenshot("member-" + path[1:])
-		}
+		ann.screenshot("member-page" + strings.ReplaceAll(path, "/", "-"))
 	}
+	t.Setenv("FLOTILLA_CERTS", dir)
+	t.Setenv("FLOTILLA_USER", "ann")
+	writer := c.Open()
+	checkAMembersKeys(ann, writer)
 
 	t.Run("a connection for each request", func(t *testing.T) {
 		putWithNewConnections(t, dir, "ann", "https://"+api+"/v1/keys/secret/x")
@@ -76,13 +81,10 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 	ann.run(bringToFront())
 
 	// Ann fills her prefix, and goes on writing.
-	t.Setenv("FLOTILLA_CERTS", dir)
-	t.Setenv("FLOTILLA_USER", "ann")
 	ctx, stop := context.WithCancel(t.Context())
 	var writing sync.WaitGroup
 	defer writing.Wait()
 	defer stop()
-	writer := c.Open()
 	writing.Go(func() {
 		tick := time.Tick(50 * time.Millisecond)
 		for i := 0; ctx.Err() == nil; i++ {
@@ -103,6 +105,67 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 	root.waitText(".verdict.warn", "of requests")
 	root.waitText(".health:has(.dot.warn)", "warnings")
 	root.screenshot("overview-full-prefix")
+}
+
+// checkAMembersKeys uses the Keys page as ann, who may write app/ and read shared/.
+func checkAMembersKeys(b *tab, c *client.Client) {
+	t := b.t
+	session, err := c.NewSession(t.Context(), time.Minute, client.WithSessionName("worker"))
+	if err == nil {
+		_, err = session.Put(t.Context(), []byte("app/worker"), []byte("alive"))
+	}
+	if err == nil {
+		_, err = recipes.NewMutex(c, []byte("app/lock")).Lock(t.Context(), session)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	b.visit("/activity/locks")
+	b.waitText(".lock", "worker")
+	b.screenshot("member-lock")
+
+	b.visit("/keys")
+	b.click(".key-list a", "app/")
+	b.click(".key-list a", "worker")
+	b.waitText(".properties", "only an administrator can edit it")
+	b.waitFor("!" + find("main button", "Edit"))
+	b.screenshot("member-session-key")
+	b.click("button", "New key")
+	b.fill("Key", "app/note")
+	b.fill("Value", "first")
+	b.fill("TTL", "7d")
+	b.confirmWrite("Save", "Create")
+	b.waitText(".key-list tr", "noteexpires in 7 d")
+	expires, _ := lifetimeOf(t, c, "app/note")
+	b.click("button", "Edit")
+	b.fill("Value", "second")
+	b.confirmWrite("Save", "Save")
+	if kept, _ := lifetimeOf(t, c, "app/note"); !kept.Equal(expires) {
+		t.Errorf("an edit moved the expiry from %v to %v", expires, kept)
+	}
+	b.click("button", "History")
+	b.waitText(".version .diff .ok", "second")
+	b.screenshot("member-history")
+	b.confirmWrite("Restore", "Restore")
+	expectValue(t, c, "app/note", "first")
+
+	b.visit(keyPath("shared/motd"))
+	b.click("main button", "Delete")
+	b.click("dialog button", "Delete")
+	b.waitText("dialog .notice.bad", `Delete "shared/motd": permission denied`)
+	b.click("dialog button", "Cancel")
+	b.click("main button", "Edit")
+	b.click("main button", "Save")
+	b.click("dialog button", "Save")
+	b.waitText("dialog .notice.bad", `Write "shared/motd": permission denied`)
+	b.screenshot("member-write-denied")
+	b.click("dialog button", "Cancel")
+	b.click("main button", "Cancel")
+
+	b.visit(keyPath("secret/plan"))
+	b.waitText(".key-detail .error", "Permission denied")
+	b.waitFor("!document.body.textContent.includes('hidden')")
+	b.screenshot("member-read-denied")
 }
 
 // putWithNewConnections writes to a URL as curl would, until the test ends.

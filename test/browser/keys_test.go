@@ -9,6 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
 	"github.com/flotilla-kv/flotilla/test/wait"
@@ -30,6 +33,13 @@ func expectValue(t *testing.T, c *client.Client, key, want string) {
 	t.Helper()
 	if r, err := c.Get(t.Context(), []byte(key)); err != nil || string(r.Value) != want {
 		t.Fatalf("%q is %q, want %q: %v", key, r.Value, want, err)
+	}
+}
+
+func expectAbsent(t *testing.T, c *client.Client, key string) {
+	t.Helper()
+	if _, err := c.Get(t.Context(), []byte(key)); !errors.Is(err, client.ErrNotFound) {
+		t.Fatalf("%q should not exist: %v", key, err)
 	}
 }
 
@@ -91,9 +101,7 @@ func TestKeysConflictHistoryAndRestore(t *testing.T) {
 	expectValue(t, c, key, "mine")
 
 	b.confirmWrite("Delete", "Delete")
-	if _, err := c.Get(t.Context(), []byte(key)); !errors.Is(err, client.ErrNotFound) {
-		t.Fatalf("after the deletion: %v", err)
-	}
+	expectAbsent(t, c, key)
 	b.waitText(".empty", "does not exist")
 	b.click("button", "History")
 	b.waitText(".version .badge", "deleted")
@@ -106,6 +114,100 @@ func TestKeysConflictHistoryAndRestore(t *testing.T) {
 	expectValue(t, c, key, first)
 	b.click("button", "Value")
 	b.screenshot("keys")
+}
+
+func TestRepeatingAWriteWhoseOutcomeWasUnknown(t *testing.T) {
+	c := sharedCluster(t).Open()
+	const key = "unknown/key"
+	b := openConsole(t, "/")
+	b.prepare(`{'/api/keys/write': (reply) => (window.losing
+		? Response.json({error: 'outcome unknown', kind: 'unknown-outcome'}, {status: 504}) : reply)}`)
+	b.visit("/keys?new=1")
+	loseReply := func(open, action string) {
+		t.Helper()
+		b.eval("window.losing = true", nil)
+		b.click("main button", open)
+		b.click("dialog button", action)
+		b.waitText("dialog .notice.bad", "safe to try again")
+		b.eval("window.losing = false", nil)
+	}
+	b.fill("Key", key)
+	b.fill("Value", "first")
+	b.fill("TTL", "1h")
+	loseReply("Save", "Create")
+	b.screenshot("keys-unknown-outcome")
+	b.click("dialog button", "Create")
+	b.waitText(".toasts", "The key already has this value")
+
+	b.click("main button", "Edit")
+	b.fill("Value", "second")
+	loseReply("Save", "Save")
+	b.click("dialog button", "Cancel")
+	b.fill("Value", "third")
+	b.confirmWrite("Save", "Save")
+	b.waitText("main .notice", "your earlier save, which did take effect")
+	b.eval("document.querySelector('.toasts').replaceChildren()", nil)
+	loseReply("Save", "Save")
+	b.click("dialog button", "Save")
+	b.waitText(".toasts", "The key already has this value")
+	b.waitText("pre.value", "third")
+
+	loseReply("Delete", "Delete")
+	b.click("dialog button", "Delete")
+	b.waitText(".toasts", "The key is already deleted")
+	expectAbsent(t, c, key)
+}
+
+// inView is JavaScript that reports whether nothing hides an element.
+func inView(element string) string {
+	return `((e) => {
+		const r = e?.getBoundingClientRect();
+		return e?.contains(document.elementFromPoint(r.x + 20, r.y + r.height / 2));
+	})(` + element + `)`
+}
+
+func TestTheKeyListTurnsToTheTopOfAPageAndIsOneTabStop(t *testing.T) {
+	c := sharedCluster(t).Open()
+	var puts []client.Op
+	for i := range 350 {
+		puts = append(puts, client.PutOp(fmt.Appendf(nil, "paged/%03d", i), nil))
+	}
+	if _, err := c.Atomic(t.Context(), puts); err != nil {
+		t.Fatal(err)
+	}
+	b := openConsole(t, "/")
+	expectTop := func(name, focus string) {
+		t.Helper()
+		b.waitFor(inView(find(".key-list tbody tr:first-child", name)))
+		b.waitFor(fmt.Sprintf("document.activeElement.textContent === %q", focus))
+		b.eval("document.querySelector('.key-list').scrollTop = 1e6", nil)
+	}
+	for _, size := range [][2]int64{{narrowWindow, 400}, {wideWindow, windowHeight}} {
+		b.run(chromedp.EmulateViewport(size[0], size[1]))
+		b.visit(fmt.Sprintf("/keys?prefix=%x", "paged/"))
+		b.pointAt(".key-list tr", "099")
+		b.click(".pager button", "Next")
+		expectTop("100", "Next")
+		b.press(kb.Enter)
+		expectTop("200", "Next")
+		b.press(kb.Enter)
+		expectTop("300", "Next")
+		b.press(kb.Enter) // on the last page
+		b.click(".pager button", "Previous")
+		expectTop("200", "Previous")
+		b.press(kb.Enter)
+		expectTop("100", "Previous")
+	}
+
+	b.press("j" + kb.End + kb.ArrowUp + kb.Home + kb.ArrowDown + kb.Enter)
+	b.waitText(".key-detail:has(.properties) h2", "paged/101")
+	b.screenshot("keys-paged")
+	b.press("\t\t\t" + kb.Enter) // Previous, Next and Edit
+	b.waitFor("document.activeElement.ariaLabel === 'Value'")
+	b.click("main button", "Cancel")
+	b.waitText(".key-detail button", "Edit")
+	b.press("\t")
+	b.waitFor("document.activeElement.textContent === 'Edit'")
 }
 
 func TestKeysOffersStaleReadsWithoutAQuorum(t *testing.T) {

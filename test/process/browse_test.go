@@ -132,6 +132,31 @@ func (s browsed) checkHistory(key string) {
 	}
 }
 
+// A repeated write finds the key unchanged, but not one with another value or lifetime.
+func (s browsed) checkRepeatedWrites(key string) {
+	a, b := []byte("a"), []byte("b")
+	steps := [][]browse.Write{ // a write, and those that must conflict with its result
+		{{Value: a}, {Value: b}}, {{Value: b}, {Value: a}, {Delete: true}}, {{Delete: true}, {}},
+	}
+	if s.keyspace == "" {
+		steps = append(steps,
+			[]browse.Write{{Value: a, TTL: time.Hour}, {Value: a}, {Value: a, TTL: time.Minute}},
+			[]browse.Write{{Value: b}, {Value: b, Detach: true}},
+			[]browse.Write{{Value: b, Detach: true}, {Value: b, TTL: time.Hour}})
+	}
+	for _, step := range steps {
+		expect := s.get(key).Version
+		s.write(key, step[0])
+		for i, w := range step {
+			w.Key, w.Expect = []byte(key), expect
+			_, err := s.open(false).Write(s.Context(), w)
+			if !errors.Is(err, client.ErrConflict) || errors.Is(err, browse.ErrUnchanged) != (i == 0) {
+				s.Errorf("%+v after %+v: %v", w, step[0], err)
+			}
+		}
+	}
+}
+
 func TestBrowsingWithTheCallersPermissions(t *testing.T) {
 	long(t)
 	dir := filepath.Join(t.TempDir(), "certs")
@@ -163,6 +188,7 @@ func TestBrowsingWithTheCallersPermissions(t *testing.T) {
 				// A restricted user's stale reads of native keys are older than this test.
 				s.checkListing("app/"+user+"/l/", false, user == "root" || space != "")
 				s.checkHistory("app/" + user + "/h\xff")
+				s.checkRepeatedWrites("app/" + user + "/r")
 			})
 		}
 	}
@@ -239,6 +265,12 @@ func checkBindingsAreKept(s browsed, cl *client.Client) {
 		space.write(key, edit)
 		if s.get("ttl").Expires.Equal(expires) == detach || (space.get(key).Lease == 7) == detach {
 			s.Errorf("detach %v: %+v, %+v", detach, s.get("ttl"), space.get(key))
+		}
+	}
+	for store, key := range map[browsed]string{s: "bound/false", space: "bound/true"} {
+		w := browse.Write{Key: []byte(key), Expect: store.get(key).Version, TTL: time.Hour}
+		if _, err := store.open(false).Write(s.Context(), w); !errors.Is(err, client.ErrInvalid) {
+			s.Errorf("a TTL for %s in keyspace %q: %v", key, store.keyspace, err)
 		}
 	}
 	s.check(session.End(s.Context()))
