@@ -75,6 +75,7 @@
 //	removal.go          queries about removal and about a leader's departure
 //	held.go             messages for groups that do not exist here yet
 //	sleep.go            unloading an idle group, and loading it for a message
+//	sleep_log.go        the entries that a dormant replica keeps for an absent one
 //	halt.go             how a halted replica announces itself
 //	park.go             applies that wait for another group on the node
 //	divergence.go       detection of lost committed entries

@@ -14,13 +14,14 @@ import (
 type eventKind uint8
 
 const (
-	eventUnreachable  eventKind = iota // frames sent to the peer node were lost
-	eventWithdrawn                     // this node withdrew its promise to the peer
-	eventSupported                     // the peer's support resumed or has a new epoch
-	eventUnsupported                   // the peer's support ended
-	eventMismatch                      // the peer's digest differs from this node's
-	eventBootWaitOver                  // this node's boot wait ended
-	eventOldEntries                    // local log entries pin old journal segments
+	eventUnreachable    eventKind = iota // frames sent to the peer node were lost
+	eventWithdrawn                       // this node withdrew its promise to the peer
+	eventSupported                       // the peer's support resumed or has a new epoch
+	eventUnsupported                     // the peer's support ended
+	eventMismatch                        // the peer's digest differs from this node's
+	eventBootWaitOver                    // this node's boot wait ended
+	eventOldEntries                      // local log entries pin old journal segments
+	eventOldDormantLogs                  // the same, for the logs of dormant replicas
 )
 
 // eventWalk is an event that is being delivered to a worker's groups.
@@ -59,7 +60,10 @@ func (h *Host) MayVote() { h.notifyGroups(eventBootWaitOver, 0) }
 
 // RewriteOldEntries makes the groups truncate or rewrite entries that pin old journal segments.
 // Call it, from any goroutine, while Store.HasOldEntries returns true.
-func (h *Host) RewriteOldEntries() { h.notifyGroups(eventOldEntries, 0) }
+func (h *Host) RewriteOldEntries() {
+	h.notifyGroups(eventOldEntries, 0)
+	h.notifyGroups(eventOldDormantLogs, 0)
+}
 
 func (h *Host) notifyGroups(k eventKind, n ids.NodeID) {
 	for _, s := range h.workers {
@@ -93,6 +97,9 @@ func (s *worker) continueWalks() {
 
 // continueWalk advances one walk and reports whether it is done.
 func (s *worker) continueWalk(w *eventWalk) bool {
+	if w.kind == eventOldDormantLogs {
+		return s.continueDormantWalk(w)
+	}
 	i, _ := s.position(w.next)
 	end := min(i+groupsPerPass, len(s.order))
 	for busy := 0; i < end && busy < eventsPerPass; i++ {

@@ -217,15 +217,16 @@ func (g *Group) released(from ids.NodeID, left Departure) {
 // announceDeparture notifies all possible followers that this replica is no longer leader in a term
 // (R7). The lease has already ended.
 func (g *Group) announceDeparture(term ids.Term) {
+	m := Message{Range: g.cfg.Range, Left: Departure{Replica: g.cfg.Replica, Term: term}}
+	if g.notice != nil {
+		m.Sleep, m.Truncate = g.notice, g.truncatableIndex(g.applied)
+	}
 	for i := range g.peers {
 		p := &g.peers[i]
 		if p.replica == g.cfg.Replica || p.node == 0 {
 			continue
 		}
-		g.worker.emit(p.node, Message{
-			Range: g.cfg.Range, Left: Departure{Replica: g.cfg.Replica, Term: term},
-			Sleep: g.notice,
-		})
+		g.worker.emit(p.node, m)
 	}
 }
 

@@ -61,7 +61,7 @@ func TestARestingLeaderSendsItsCommitIndexInTime(t *testing.T) {
 		if ticks := behind + s.ticksUntilFollowerApplies(); ticks > 2*owedTicks+crowdedSteadyTicks {
 			t.Errorf("the follower applied a write after %d ticks", ticks)
 		}
-		if s.pass(2 * oneTick); !s.leader.g.MaySleep(false) {
+		if s.pass(2 * oneTick); !s.leader.g.MaySleep() {
 			t.Error("the group cannot sleep")
 		}
 	}

@@ -1,7 +1,9 @@
 package multiraft
 
 import (
+	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/ids"
@@ -15,7 +17,7 @@ import (
 // A restart has a boot wait, because it forgets promises (R6). Unloading needs none:
 //
 //   - The leader withdraws its lease and then sends a departure notice (R7), which also names its
-//     last entry.
+//     last entry, and the safe index (sleep_log.go).
 //   - A follower unloads only on that notice, which has released it. If it does not get the notice,
 //     or lacks entries, it stays loaded and later campaigns, which loads the others.
 //
@@ -45,23 +47,12 @@ func (g *Group) atRest(index ids.Index, term ids.Term) bool {
 		!g.rn.HasReady()
 }
 
-// MaySleep reports whether this replica is a leader that may unload now. A member that is absent
-// and lacks entries will then need a snapshot, so the leader waits for it as long as it would
-// retain its log, unless it is in a hurry.
-func (g *Group) MaySleep(hurry bool) bool {
+// MaySleep reports whether this replica is a leader that may unload now.
+func (g *Group) MaySleep() bool {
 	if !g.status.IsLeader || !g.atRest(g.applied, g.status.Term) || !g.canQuiesce(g.mayTransfer) {
 		return false
 	}
-	for i := range g.peers {
-		p := &g.peers[i]
-		if !p.member || p.replica == g.cfg.Replica {
-			continue
-		}
-		if p.halted || p.committed < uint64(g.applied) && !hurry && g.host.awaits(p.node) {
-			return false
-		}
-	}
-	return true
+	return !slices.ContainsFunc(g.peers, func(p peer) bool { return p.member && p.halted })
 }
 
 // awaits reports whether a node has been absent for less than Config.RetainFor. It keeps its own
@@ -99,6 +90,8 @@ func (g *Group) sleepMessage(m *Message) bool {
 		g.cfg.OnSleepRequest(m.Sleep.Idle)
 		return true
 	case !g.status.IsLeader && g.atRest(m.Sleep.Index, m.Left.Term):
+		// A notice without a safe index retains nothing.
+		g.truncation.safe = max(g.truncation.safe, cmp.Or(m.Truncate, m.Sleep.Index))
 		return g.cfg.OnSleep(m.Left.Replica, *m.Sleep)
 	}
 	return false
@@ -118,16 +111,14 @@ func (g *Group) Unregister() {
 //
 // REQUIRES: MaySleep has returned true, or GroupConfig.OnSleep is running; Unregister was called.
 func (g *Group) Unload(mark string, notice Sleep) {
-	st, lease := g.host.cfg.Store, g.lease.Load()
-	g.commitOrFail("unload", func(b *store.Batch) error {
-		if err := g.log.Truncate(b, g.applied); err != nil {
-			return err
-		}
-		return st.State().PutMark(b, g.cfg.Range, mark)
-	})
+	lease := g.lease.Load()
+	if g.status.IsLeader {
+		g.truncation.safe = max(g.truncation.safe, g.safeIndexAtRest(), 1) // 0 is not sent
+	}
+	g.commitOrFail("unload", func(b *store.Batch) error { return g.stageUnload(b, mark) })
 	g.notice = &notice
 	g.worker.removeGroup(g, nil) // it withdraws the lease before it announces the departure
-	st.Log().Forget(g.cfg.Range)
+	g.worker.releaseLog(g.cfg.Range, g.stateBytes())
 	if canary.On(canary.LeaseOutlivesNotice) {
 		g.lease.Store(lease)
 	}
@@ -142,16 +133,9 @@ func (g *Group) deleteMark() {
 	}
 }
 
-// commitOrFail commits a batch without a sync, and stops the host if that fails.
+// commitOrFail is Host.commit, but stops the host after any error.
 func (g *Group) commitOrFail(op string, stage func(*store.Batch) error) {
-	st := g.host.cfg.Store
-	b := st.NewBatch()
-	defer b.Close()
-	err := stage(b)
-	if err == nil {
-		err = st.CommitNoSync(b)
-	}
-	if err != nil {
+	if err := g.host.commit(op, g.cfg.Range, stage); err != nil {
 		g.host.fail(fmt.Errorf("%s %v: %w", op, g.cfg.Range, err))
 	}
 }

@@ -159,7 +159,7 @@ func (g *Group) truncatableForJournal() ids.Index {
 	// before campaigning (raft.hasUnappliedConfChanges).
 	applied := min(g.applied, ids.Index(g.rn.BasicStatus().Applied))
 	to := g.truncatableIndex(applied)
-	tiny := g.log.Bytes() < g.stateBytes()/tinyLogDivisor && !g.host.cfg.Store.ShortOfSpace()
+	tiny := g.host.isTiny(g.log.Bytes(), g.stateBytes())
 	if expired := min(g.log.LastExpired(), applied); expired > to && !tiny {
 		to = expired
 		g.worker.metrics.forcedTruncations.Add(1)
@@ -168,6 +168,11 @@ func (g *Group) truncatableForJournal() ids.Index {
 		return 0
 	}
 	return to
+}
+
+// isTiny reports whether a log's expired entries are rewritten rather than truncated.
+func (h *Host) isTiny(logBytes, stateBytes int64) bool {
+	return logBytes < stateBytes/tinyLogDivisor && !h.cfg.Store.ShortOfSpace()
 }
 
 func (g *Group) truncate(b *store.Batch, to ids.Index) {
@@ -186,33 +191,42 @@ func (g *Group) rewriteOldEntries() bool {
 		!g.log.HasSettled() {
 		return false
 	}
-	commit := func(stage func(*store.Batch)) {
-		b := g.host.cfg.Store.NewBatch()
-		defer b.Close()
-		stage(b)
-		if err := g.host.cfg.Store.CommitNoSync(b); err != nil {
-			g.host.fail(fmt.Errorf("rewrite old log entries: %w", err))
-		}
-	}
 	to := g.truncatableForJournal()
 	if to != 0 {
-		commit(func(b *store.Batch) { g.truncate(b, to) })
+		g.commitOrFail("truncate", func(b *store.Batch) error { g.truncate(b, to); return nil })
 	}
-	if !g.log.HasOld() {
-		return to != 0
+	old := g.log.HasOld()
+	if old {
+		if err := g.host.rewriteOld(g.cfg.Range, g.log); err != nil && g.live() {
+			g.halt("rewrite old log entries", err)
+		}
 	}
-	for left := true; left && g.host.failure.Load() == nil; {
-		commit(func(b *store.Batch) {
-			var err error
-			if left, err = g.log.RewriteOld(b); err != nil {
-				b.Reset()
-				if g.live() {
-					g.halt("rewrite old log entries", err)
-				}
-			}
+	return old || to != 0
+}
+
+// rewriteOld moves a log's entries out of old journal segments, until it cannot read one.
+func (h *Host) rewriteOld(r ids.RangeID, log *store.GroupLog) (err error) {
+	for left := true; left && err == nil && h.failure.Load() == nil; {
+		err = h.commit("rewrite old log entries of", r, func(b *store.Batch) (err error) {
+			left, err = log.RewriteOld(b)
+			return err
 		})
 	}
-	return true
+	return err
+}
+
+// commit stages a batch, and commits it without a sync unless staging returns an error. If the
+// commit fails, it stops the host.
+func (h *Host) commit(op string, r ids.RangeID, stage func(*store.Batch) error) error {
+	b := h.cfg.Store.NewBatch()
+	defer b.Close()
+	if err := stage(b); err != nil {
+		return err
+	}
+	if err := h.cfg.Store.CommitNoSync(b); err != nil {
+		h.fail(fmt.Errorf("%s %v: %w", op, r, err))
+	}
+	return nil
 }
 
 // stateBytes returns the size of a snapshot.
@@ -249,15 +263,21 @@ func (g *Group) safeIndex() ids.Index {
 // retainsFor reports whether a leader keeps its log for a replica. match is 0 if it is unknown.
 func (g *Group) retainsFor(p *peer, match uint64) bool {
 	cfg, silence := &g.host.cfg, g.worker.now-p.seen
+	return p.replica == g.cfg.Replica ||
+		silence <= activeElections*electionTicks+heartbeatTicks*(max(1, g.worker.stride)-1) ||
+		g.retainsForAbsent(p, match, silence <= uint64(cfg.RetainFor/cfg.TickInterval))
+}
+
+// retainsForAbsent is retainsFor for a replica that does not respond. awaited means that it has
+// been away for less than Config.RetainFor.
+func (g *Group) retainsForAbsent(p *peer, match uint64, awaited bool) bool {
+	cfg := &g.host.cfg
 	first, _ := g.log.FirstIndex()
 	switch {
-	case p.replica == g.cfg.Replica,
-		silence <= activeElections*electionTicks+heartbeatTicks*(max(1, g.worker.stride)-1):
-		return true
 	case p.halted, match > 0 && match+1 < first: // the log is of no use to it
 		return false
 	case uint64(g.applied) < max(match, first)+uint64(cfg.TruncateEntries):
 		return true // even a dead node should not need a snapshot for so few entries
 	}
-	return silence <= uint64(cfg.RetainFor/cfg.TickInterval) && !cfg.Store.ShortOfSpace()
+	return awaited && !cfg.Store.ShortOfSpace()
 }

@@ -168,9 +168,15 @@ func (t *Table) Start(h *multiraft.Host) error {
 	t.host = h
 	var loaded []*Replica
 	var marks []dormant.Mark
+	logs := map[ids.RangeID]multiraft.DormantLog{}
 	err := t.cfg.Store.Preload(func(s store.Stored) error {
 		if s.Mark != "" {
 			marks = append(marks, s.Mark)
+		}
+		if s.Retained.Bytes > 0 {
+			stats := s.Mark.Decode().Stats
+			size := stats.GetKeyBytes() + stats.GetValueBytes()
+			logs[s.Range] = multiraft.DormantLog{Retained: s.Retained, StateBytes: size}
 		}
 		if s.Replica == nil {
 			return nil
@@ -182,6 +188,7 @@ func (t *Table) Start(h *multiraft.Host) error {
 		return err
 	})
 	if err == nil {
+		h.AddDormantLogs(logs)
 		err = t.startMarks(marks, loaded)
 	}
 	if err != nil {

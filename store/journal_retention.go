@@ -33,7 +33,8 @@ const (
 	sparseShare = 16
 )
 
-func (s *Store) journalBudget() int64 {
+// JournalBudget returns the size beyond which segments expire. It is lock-free.
+func (s *Store) JournalBudget() int64 {
 	segment, budget := int64(s.segmentBytes()), budgetMemTables*int64(s.o.MemTableBytes)
 	if s.o.Simulated {
 		return simulatedBudgetSegments * segment
@@ -93,6 +94,11 @@ func (j *journal) classify(oldest, newest uint32, flushed *[journalSlots]uint64,
 
 // HasOldEntries reports whether any log has entries that keep settled segments. It is cheap.
 func (s *Store) HasOldEntries() bool { return s.journal.settled.Load() > 0 }
+
+// OldSegments returns the numbers below which segments are old, and expired. It is lock-free.
+func (s *Store) OldSegments() (old, expired uint32) {
+	return s.journal.old.Load(), s.journal.expired.Load()
+}
 
 // HasSettled reports whether the log has entries in settled segments.
 func (g *GroupLog) HasSettled() bool { return g.hasBelow(g.s.journal.settled.Load()) }

@@ -60,7 +60,7 @@ func (s *Store) DeleteObsoleteSegments() error {
 			break
 		}
 	}
-	j.classify(before, newest, &flushed, s.journalBudget())
+	j.classify(before, newest, &flushed, s.JournalBudget())
 	j.mu.Unlock()
 	if _, err := log.DeleteBefore(before); err != nil {
 		return err

@@ -32,6 +32,8 @@ type Stored struct {
 	Replica *ReplicaState
 	// Mark is the mark of a dormant replica. Replica is then nil, and the log is not cached.
 	Mark dormant.Mark
+	// Retained describes the entries in a dormant replica's log; see Log.Release.
+	Retained Retained
 }
 
 // Preload scans the store once and calls the callback for every range with stored records, in range
@@ -62,7 +64,7 @@ func (s *Store) Preload(each func(Stored) error) (err error) {
 			return fmt.Errorf("%v: %w", r, err)
 		}
 		if p.mark != "" {
-			s.releaseReplayed(r)
+			p.retained = s.releaseReplayed(r)
 			for _, here := p.here(it); here; _, here = p.here(it) {
 				it.Next() // a few steps are cheaper than a seek
 			}
@@ -71,7 +73,8 @@ func (s *Store) Preload(each func(Stored) error) (err error) {
 			// that group is affected.
 			s.preloaded.put(p.g)
 		}
-		if err := each(Stored{r, p.tombstone, p.divergence, p.replica, p.mark}); err != nil {
+		stored := Stored{r, p.tombstone, p.divergence, p.replica, p.mark, p.retained}
+		if err := each(stored); err != nil {
 			return err
 		}
 		ok = p.next(it)
@@ -86,6 +89,7 @@ type preload struct {
 	descriptor, applied []byte
 
 	mark       dormant.Mark
+	retained   Retained
 	tombstone  ids.ReplicaID
 	divergence *metapb.Contest
 	replica    *ReplicaState
