@@ -8,6 +8,7 @@
 package cpustat
 
 import (
+	"cmp"
 	"io/fs"
 	"path"
 	"runtime"
@@ -15,6 +16,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/flotilla-kv/flotilla/internal/cgroup"
 )
 
 // Cores returns how many cores the process can use at once. A node raises GOMAXPROCS on one core.
@@ -85,7 +88,8 @@ func (p Pressure) SyncDelay() time.Duration { return 6 * p.Delay }
 type Sampler struct {
 	Root fs.FS // the root of the file system
 
-	last counters
+	cgroups cgroup.Locator
+	last    counters
 }
 
 // counters holds the kernel's totals at one time.
@@ -107,7 +111,7 @@ type group struct {
 // Sample returns what was counted since the previous call. The first call returns zeros.
 func (s *Sampler) Sample(now time.Time) (u Usage) {
 	last := s.last
-	s.last = counters{at: now, threads: readThreads(s.Root), groups: readGroups(s.Root)}
+	s.last = counters{at: now, threads: readThreads(s.Root), groups: s.readGroups()}
 	s.last.steal, s.last.ticks = readSteal(s.Root)
 	if last.at.IsZero() {
 		return u
@@ -157,26 +161,13 @@ func readThreads(root fs.FS) map[string]thread {
 	return all
 }
 
-// readGroups reads the process's cgroup and its ancestors, whose limits also apply. In a container,
-// the path that the kernel reports may be outside the mounted tree, whose root is then the cgroup.
-func readGroups(root fs.FS) map[string]group {
+// readGroups reads the process's cgroup and its ancestors, whose limits also apply.
+func (s *Sampler) readGroups() map[string]group {
+	s.cgroups.Root, s.cgroups.Controller = s.Root, "cpu"
 	all := map[string]group{}
-	for _, line := range fields(root, "proc/self/cgroup") {
-		f := strings.SplitN(line, ":", 3)
-		if len(f) != 3 {
-			continue
-		}
-		mount, read := "sys/fs/cgroup", readV2
-		if slices.Contains(strings.Split(f[1], ","), "cpu") {
-			mount, read = "sys/fs/cgroup/cpu", readV1
-		} else if f[1] != "" {
-			continue
-		}
-		own := path.Join(mount, path.Join("/", f[2]))
-		for dir := own; len(dir) >= len(mount); dir = path.Dir(dir) {
-			if g := read(root, dir); g.quota > 0 && g.period > 0 {
-				all[dir] = g
-			}
+	for _, dir := range s.cgroups.Dirs() {
+		if g := cmp.Or(readV2(s.Root, dir), readV1(s.Root, dir)); g.quota > 0 && g.period > 0 {
+			all[dir] = g
 		}
 	}
 	return all

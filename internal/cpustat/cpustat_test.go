@@ -49,6 +49,14 @@ func TestSample(t *testing.T) {
 			after: files{v2 + "pod/cpu.stat": "nr_throttled 2\nthrottled_usec 3000000\n"},
 			want:  Pressure{Throttled: 0.1}, limit: 4,
 		},
+		"cgroup v1, in a service of a container, at another mount point": {
+			before: files{
+				"proc/self/cgroup":           "2:cpuacct,cpu:/docker/a/my node\n0::/\n",
+				"proc/self/mountinfo":        "1 0 0:1 /docker/a /c rw - cgroup cgroup rw,cpuacct,cpu\n",
+				"c/my node/cpu.cfs_quota_us": "50000\n", "c/my node/cpu.cfs_period_us": "100000\n",
+			},
+			limit: 0.5,
+		},
 		"a cgroup that was created again": {
 			before: files{
 				"proc/self/cgroup": "0::/\n", v2 + "cpu.max": "100000 100000\n",

@@ -2,11 +2,11 @@ package nodecmd
 
 import (
 	"context"
+	"fmt"
 	"io/fs"
 	"math"
 	"path"
 	"runtime/debug"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -14,6 +14,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/flotilla-kv/flotilla/internal/cgroup"
 	"github.com/flotilla-kv/flotilla/internal/ctxtime"
 	"github.com/flotilla-kv/flotilla/internal/defaults"
 	"github.com/flotilla-kv/flotilla/server"
@@ -45,71 +46,46 @@ import (
 // compactions, block reads and the response of an etcd transaction keep theirs until a restart.
 // Each read or compaction of a large value holds one copy for each level of the engine.
 
+// memoryCgroups locates the process's memory cgroups. root is the file system root.
+func memoryCgroups(root fs.FS) *cgroup.Locator {
+	return &cgroup.Locator{Root: root, Controller: "memory"}
+}
+
 // memoryLimit returns the minimum of the process's cgroup limits and the machine's memory, or 0 if
-// it is unknown, as on systems without /proc. root is the file system root.
+// it is unknown, as on systems without /proc.
 //
-// A cgroup is also bound by its ancestors, so all of them are read. In a container, the path that
-// the kernel reports may be outside the mounted tree. The container's cgroup is then the root,
-// which is also an ancestor. Both cgroup versions are read at their usual mount points; see
-// docs.kernel.org, admin-guide/cgroup-v2 (memory.max, memory.high) and cgroup-v1/memory
-// (memory.limit_in_bytes).
-func memoryLimit(root fs.FS) int64 {
+// A cgroup is also bound by its ancestors. Version 1 reports their lowest limit, even if they are
+// invisible. Version 2 has no such file, so only the visible ones count. See docs.kernel.org,
+// admin-guide/cgroup-v2 and admin-guide/cgroup-v1/memory.
+func memoryLimit(groups *cgroup.Locator) int64 {
 	limit := int64(math.MaxInt64)
-	lower := func(name string) {
-		if n, ok := readBytes(root, name); ok {
-			limit = min(limit, n)
-		}
-	}
-	groups, _ := fs.ReadFile(root, "proc/self/cgroup")
-	for line := range strings.Lines(string(groups)) {
-		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
-		if len(fields) != 3 {
-			continue
-		}
-		switch controllers := "," + fields[1] + ","; {
-		case fields[1] == "":
-			forEachAncestor(fields[2], func(dir string) {
-				lower(path.Join("sys/fs/cgroup", dir, "memory.max"))
-				lower(path.Join("sys/fs/cgroup", dir, "memory.high"))
-			})
-		case strings.Contains(controllers, ",memory,"):
-			forEachAncestor(fields[2], func(dir string) {
-				lower(path.Join("sys/fs/cgroup/memory", dir, "memory.limit_in_bytes"))
-			})
-		}
-	}
-	info, _ := fs.ReadFile(root, "proc/meminfo")
-	for line := range strings.Lines(string(info)) {
-		if f := strings.Fields(line); len(f) == 3 && f[0] == "MemTotal:" && f[2] == "kB" {
-			if n, err := strconv.ParseInt(f[1], 10, 64); err == nil && n > 0 {
-				limit = min(limit, n<<10)
+	// lower reads the number after key in a file. It ignores "max" and a missing file.
+	lower := func(dir, file, key string, unit int64) (found bool) {
+		data, _ := fs.ReadFile(groups.Root, path.Join(dir, file))
+		for line := range strings.Lines(string(data)) {
+			if rest, ok := strings.CutPrefix(line, key); ok {
+				var n int64
+				if _, err := fmt.Sscan(rest, &n); err == nil && n > 0 {
+					limit = min(limit, n*unit)
+					return true
+				}
 			}
 		}
+		return false
 	}
+	inherited := false // read only once, because memory.stat visits all of a cgroup's descendants
+	for _, dir := range groups.Dirs() {
+		lower(dir, "memory.max", "", 1)
+		lower(dir, "memory.high", "", 1)
+		if lower(dir, "memory.limit_in_bytes", "", 1) && !inherited {
+			inherited = lower(dir, "memory.stat", "hierarchical_memory_limit ", 1)
+		}
+	}
+	lower("proc", "meminfo", "MemTotal:", 1<<10)
 	if limit == math.MaxInt64 {
 		return 0
 	}
 	return limit
-}
-
-// forEachAncestor calls f for dir and each of its ancestors, including the root.
-func forEachAncestor(dir string, f func(dir string)) {
-	for dir = path.Join("/", dir); ; dir = path.Dir(dir) {
-		f(dir)
-		if dir == "/" {
-			return
-		}
-	}
-}
-
-// readBytes reads a byte count from a file. It returns false for "max" or a missing file.
-func readBytes(root fs.FS, name string) (int64, bool) {
-	data, err := fs.ReadFile(root, name)
-	if err != nil {
-		return 0, false
-	}
-	n, err := strconv.ParseInt(strings.TrimSpace(string(data)), 10, 64)
-	return n, err == nil && n > 0
 }
 
 // softLimit returns GOMEMLIMIT, or math.MaxInt64 if it is not set. It treats 0 as no limit, because
@@ -223,10 +199,10 @@ func (m *memoryFollower) start(ctx context.Context) (soft int64, stop func()) {
 }
 
 func (m *memoryFollower) run(ctx context.Context) {
-	previous := m.limit
+	previous, groups := m.limit, memoryCgroups(m.root)
 	_ = ctxtime.Every(ctx, limitCheckEvery, func() {
 		// A file that could not be read looks like a higher limit, so that must be seen twice.
-		now := memoryLimit(m.root)
+		now := memoryLimit(groups)
 		limit := min(now, previous)
 		m.mu.Lock()
 		defer m.mu.Unlock()

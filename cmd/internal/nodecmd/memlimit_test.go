@@ -21,6 +21,17 @@ import (
 func TestMemoryLimitIsTheLowestInTheCgroupHierarchy(t *testing.T) {
 	t.Parallel()
 	const machine = "MemTotal:       16384 kB\nMemFree:  1 kB\n"
+	const (
+		member, mounts = "proc/self/cgroup", "proc/self/mountinfo"
+		v1, unlimited  = "sys/fs/cgroup/memory/", "9223372036854771712\n"
+		inherited      = "cache 1\nhierarchical_memory_limit 6000000\nhierarchical_memsw_limit 1\n"
+	)
+	mountV1 := func(root, point string) string {
+		return "40 36 0:36 " + root + " " + point + " rw shared:9 - cgroup cgroup rw,blkio,memory\n"
+	}
+	mountV2 := func(root, point string) string {
+		return "46 36 0:42 " + root + " " + point + " rw - cgroup2 cgroup2 rw\n"
+	}
 	for name, c := range map[string]struct {
 		files map[string]string
 		want  int64
@@ -49,11 +60,41 @@ func TestMemoryLimitIsTheLowestInTheCgroupHierarchy(t *testing.T) {
 			"proc/self/cgroup":                           "4:memory:/docker/0123\n",
 			"sys/fs/cgroup/memory/memory.limit_in_bytes": "5000000\n",
 		}, 5000000},
+		"cgroup v1, invisible parent": {map[string]string{
+			member: "4:memory:/task/a\n", mounts: mountV1("/", "/"+v1) + mountV1("/task/a", "/"+v1),
+			v1 + "memory.limit_in_bytes": unlimited, v1 + "memory.stat": inherited,
+			v1 + "task/memory.limit_in_bytes": "1\n", // a child that is named like the parent
+		}, 6000000},
+		"cgroup v1, invisible parent, namespace": {map[string]string{
+			member: "4:memory:/\n", mounts: mountV1("/", "/"+v1),
+			v1 + "memory.limit_in_bytes": "7000000\n", v1 + "memory.stat": inherited,
+		}, 6000000},
+		"cgroup v1, invisible parent, no mounts listed": {map[string]string{
+			member: "4:memory:/task/a\n", v1 + "memory.limit_in_bytes": unlimited, v1 + "memory.stat": inherited,
+		}, 6000000},
+		"cgroup v1, a service in a container": {map[string]string{
+			member: `4:memory:/lxc\x2da b/node`, mounts: mountV1(`/lxc\134x2da\040b`, "/"+v1),
+			v1 + "memory.limit_in_bytes": unlimited, v1 + "node/memory.limit_in_bytes": "4000000\n",
+		}, 4000000},
+		"cgroup v1, mounted twice and elsewhere": {map[string]string{
+			member:                        "4:blkio,memory:/ab/c\n0::/\n",
+			mounts:                        mountV1("/a", "/other") + mountV1("/", "/all") + mountV1("/ab/c", "/own") + mountV2("/", "/u"),
+			"other/memory.limit_in_bytes": "1\n", "all/ab/memory.limit_in_bytes": "4000000\n",
+		}, 4000000},
+		"hybrid, memory in version 2": {map[string]string{
+			member: "2:cpu:/\n0::/a/b\n", mounts: mountV2("/", "/sys/fs/cgroup/unified"),
+			"sys/fs/cgroup/unified/a/memory.max": "3000000\n",
+		}, 3000000},
+		"cgroup v2, the host's mount in a namespace": {map[string]string{
+			member: "0::/node\n", mounts: mountV2("/../..", "/c"), "proc/self/stat": "7 (node) S",
+			"c/a/x/node/cgroup.procs": "0\n77\n", "c/a/memory.max": "1\n",
+			"c/b/x/node/cgroup.procs": "1\n7\n", "c/b/memory.max": "3000000\n",
+		}, 3000000},
 		"limit above physical memory": {map[string]string{
 			"proc/self/cgroup": "0::/\n", "sys/fs/cgroup/memory.max": "99999999999\n",
 		}, 16 << 20},
 		"nonsense": {map[string]string{
-			"proc/self/cgroup": "memory\n\n::\n", "sys/fs/cgroup/memory.max": "-1\n",
+			"proc/self/cgroup": "memory\n\n::\n", "sys/fs/cgroup/memory.max": "-1\n", mounts: " - \n1 - cgroup2\n",
 		}, 16 << 20},
 	} {
 		root := fstest.MapFS{}
@@ -63,8 +104,21 @@ func TestMemoryLimitIsTheLowestInTheCgroupHierarchy(t *testing.T) {
 		if c.files != nil {
 			root["proc/meminfo"] = &fstest.MapFile{Data: []byte(machine)}
 		}
-		if got := memoryLimit(root); got != c.want {
+		if got := memoryLimit(memoryCgroups(root)); got != c.want {
 			t.Errorf("%s: %d, want %d", name, got, c.want)
+		}
+	}
+}
+
+func TestMemoryLimitFollowsAProcessThatIsMoved(t *testing.T) {
+	t.Parallel()
+	root := fstest.MapFS{"proc/self/mountinfo": {Data: []byte("1 0 0:1 / /c rw - cgroup2 none rw\n")}}
+	groups := memoryCgroups(root)
+	for _, limit := range []int64{5000, 4000} {
+		root["proc/self/cgroup"] = &fstest.MapFile{Data: fmt.Appendf(nil, "0::/%d\n", limit)}
+		root[fmt.Sprintf("c/%d/memory.max", limit)] = &fstest.MapFile{Data: fmt.Append(nil, limit)}
+		if got := memoryLimit(groups); got != limit {
+			t.Errorf("got %d, want %d", got, limit)
 		}
 	}
 }
