@@ -137,6 +137,7 @@ func (c *Core) checkWatches(now time.Duration) {
 			}
 		}
 	}
+	clear(c.watching.dirty) // or a stopped watch would keep all that its callbacks refer to
 	c.watching.dirty = c.watching.dirty[:0]
 }
 
