@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"fmt"
 	"reflect"
 	"slices"
 	"testing"
@@ -39,6 +40,8 @@ func TestResponseDataOutlivesLaterFrames(t *testing.T) {
 	of := func(r kv.Response) []byte { return kv.AppendResponses(nil, 1, []kv.Response{{ID: 1}, r}) }
 	kinds := []kv.Response{
 		{Value: some(1)},
+		{Value: bytes.Repeat([]byte{1}, keptBytes-100)},
+		{Value: bytes.Repeat([]byte{1}, keptBytes+1)}, // it stays in its frame
 		{ResumeKey: some(1)},
 		{Rows: []kv.KeyValue{{Key: some(1), Value: some(1)}}},
 		{Descriptors: [][]byte{some(1)}},
@@ -59,7 +62,7 @@ func TestResponseDataOutlivesLaterFrames(t *testing.T) {
 			}
 		}
 		if !reflect.DeepEqual(got, want) {
-			t.Errorf("received %+v, which became %+v", want, got)
+			t.Errorf("received %.200s, which became %.200s", fmt.Sprint(want), fmt.Sprint(got))
 		}
 	}
 }
