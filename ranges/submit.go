@@ -226,9 +226,22 @@ func validateCheck(c kv.Check) *kv.Response {
 	return validateSpan(&kv.Request{Key: c.Key, End: c.End})
 }
 
-func (t *Table) validateValue(value []byte) *kv.Response {
+// validateValue checks the size of a value that req writes to key.
+//
+// The limit for a node's memory is only for new values of users. Like a quota, it spares restores
+// and standbys, whose values were accepted before. Nothing else checks a value, so a node reads,
+// applies and moves those of any size.
+func (t *Table) validateValue(req *kv.Request, key, value []byte) *kv.Response {
 	if len(value) > t.cfg.MaxValueBytes {
 		return tooLarge(fmt.Sprintf("the value has %d bytes, the limit is %d (set by --max-value-size on the nodes)", len(value), t.cfg.MaxValueBytes))
+	}
+	if t.cfg.MemoryValueBytes == nil || key[0] != kv.UserPrefix || req.ExceedsQuota || req.Epoch != 0 {
+		return nil
+	}
+	if limit := t.cfg.MemoryValueBytes(); limit > 0 && len(value) > limit {
+		resp := tooLarge(fmt.Sprintf("the value has %d bytes, the limit is %d (the default for the memory of node %v): split the value, give the nodes more memory, or set --max-value-size", len(value), limit, t.cfg.Node))
+		resp.Found = true // see kv.Response.RefusedForMemory
+		return resp
 	}
 	return nil
 }
@@ -246,7 +259,7 @@ func (t *Table) validateAtomic(req *kv.Request) *kv.Response {
 		op := &req.Ops[i]
 		resp := validateKey(op.Key)
 		if resp == nil {
-			resp = t.validateValue(op.Value)
+			resp = t.validateValue(req, op.Key, op.Value)
 		}
 		if resp == nil && op.Expect > kv.ExpectUnwritten {
 			resp = invalid("an operation has an unknown comparison type")

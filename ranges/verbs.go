@@ -127,7 +127,7 @@ func checkPut(t *Table, req *kv.Request) *kv.Response {
 	if resp := validateKey(req.Key); resp != nil {
 		return resp
 	}
-	if resp := t.validateValue(req.Value); resp != nil {
+	if resp := t.validateValue(req, req.Key, req.Value); resp != nil {
 		return resp
 	}
 	if startsSession(req) {

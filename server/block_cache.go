@@ -44,13 +44,14 @@ func (y *cacheYield) update(limit int64, cycle uint64, live int64) {
 // MemorySizes holds the fields of Config that can change while a node runs.
 type MemorySizes struct {
 	CacheBytes, RowCacheBytes, EntryCacheBytes, ClientBytes int64
-	MaxLoadedReplicas                                       int
+	MaxLoadedReplicas, MemoryValueBytes                     int
 }
 
 // MemorySizes returns the sizes with which a node starts.
 func (c *Config) MemorySizes() MemorySizes {
 	return MemorySizes{
-		c.CacheBytes, c.RowCacheBytes, c.EntryCacheBytes, c.ClientBytes, c.MaxLoadedReplicas,
+		c.CacheBytes, c.RowCacheBytes, c.EntryCacheBytes, c.ClientBytes,
+		c.MaxLoadedReplicas, c.MemoryValueBytes,
 	}
 }
 
@@ -67,6 +68,7 @@ func (n *node) resize(to MemorySizes) {
 	n.memory.SetLimit(to.ClientBytes)
 	n.table.ResizeCaches(to.RowCacheBytes, to.ClientBytes)
 	n.maxLoaded.Store(int64(to.MaxLoadedReplicas))
+	n.memoryValueBytes.Store(int64(to.MemoryValueBytes))
 	n.store.ResizeEntryCache(to.EntryCacheBytes)
 }
 

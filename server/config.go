@@ -111,8 +111,10 @@ type Config struct {
 
 	RangeSize     int64 // size in bytes above which a range is split
 	MaxValueBytes int   // defaults to kv.DefaultMaxValueBytes
-	CacheBytes    int64 // block cache
-	RowCacheBytes int64 // hot-row cache; 0 disables it
+	// MemoryValueBytes, if not 0, is a lower limit on new values; see MemoryPlan.Value.
+	MemoryValueBytes int
+	CacheBytes       int64 // block cache
+	RowCacheBytes    int64 // hot-row cache; 0 disables it
 	// MaxLoadedReplicas is how many replicas stay in memory before idle ranges sleep. A negative
 	// value means no limit.
 	MaxLoadedReplicas int

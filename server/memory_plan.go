@@ -27,6 +27,10 @@ type MemoryPlan struct {
 	// A running node derives these in the same way, from the budget for requests and from the
 	// runtime's limit, because both can change.
 	ChangeBuffers, Watches int64
+
+	// Value is the largest value that clients may write. No budget covers the copies that Raft, the
+	// journal, flushes and compactions make, so only the size of a value bounds them.
+	Value int64
 }
 
 const (
@@ -36,6 +40,8 @@ const (
 	// maxMemTableBytes bounds the journal that a restart replays. The engine's levels and tables
 	// grow with the memtable, so a larger one makes compactions rewrite less.
 	maxMemTableBytes = 256 << 20
+	// A node needs about memoryPerValue times its largest value.
+	memoryPerValue, minValueBytes = 100, 1 << 20
 )
 
 // PlanMemory returns the default sizes for a node that may use limit bytes.
@@ -50,11 +56,18 @@ func PlanMemory(limit int64) MemoryPlan {
 	p.Requests = min(limit/8, defaults.ClientBytes)
 	p.ChangeBuffers = min(p.Requests, ranges.MaxChangeBufferBytes)
 	p.Watches = int64(membudget.WatchLimit(p.Runtime, int(p.Requests)))
+	// The steps are powers of two, and lie between the usual sizes of machines. Nodes of one nominal
+	// size therefore agree, although their kernels report different amounts of memory.
+	p.Value = kv.DefaultMaxValueBytes
+	for p.Value > minValueBytes && p.Value*memoryPerValue > limit {
+		p.Value /= 2
+	}
 	return p
 }
 
 // blockLoads returns how many of the largest blocks fit into an eighth of the node's memory. The
 // budget for requests is that much on a small node, and half of the default block cache on any.
+// MemoryPlan.Value does not bound a block, because a small node may store larger values.
 func blockLoads(requests, blockCache int64) int64 {
 	const minLoads = 4
 	return max(max(requests, blockCache/2)/kv.DefaultMaxValueBytes, minLoads)

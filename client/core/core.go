@@ -293,7 +293,8 @@ func (c *Core) deliver() {
 	c.delivering = false
 }
 
-// ExceedQuotas makes the core resend the writes that a quota refuses with kv.Request.ExceedsQuota.
+// ExceedQuotas makes the core resend writes with kv.Request.ExceedsQuota, if a quota or a small
+// node's limit on values refuses them.
 // Only administrators may set that field, so it is not sent before it is needed.
 func (c *Core) ExceedQuotas(on bool) { c.exceedsQuotas = on }
 

@@ -33,7 +33,7 @@ const (
 // Size limits. They nest: value < log entry < frame < budget for uncommitted entries.
 const (
 	MaxKeyBytes          = 65535    // user key length
-	DefaultMaxValueBytes = 8 << 20  // default of --max-value-size
+	DefaultMaxValueBytes = 8 << 20  // default of --max-value-size, if the memory suffices
 	MaxFrameBytes        = 32 << 20 // encoded frame size
 	MaxScanBytes         = 4 << 20  // bytes per page
 	MaxScanLimit         = 10_000   // rows per page
@@ -130,7 +130,7 @@ type Request struct {
 	Verb            Verb
 	Flags           uint8
 	Expect          Expect
-	ExceedsQuota    bool          // it may write to a full prefix; only for administrators
+	ExceedsQuota    bool          // it restores data that was accepted before; for administrators
 	Ahead           ReadAhead     // scans: that of the last page's response; it is not sent
 	Identity        Identity      // writes only
 	Timestamp       hlc.Timestamp // reads and range deletions; if 0, the leader picks one

@@ -124,7 +124,7 @@ func newMemoryRig(t *testing.T) *memoryRig {
 		// A split would start an election.
 		n := r.Add("--api", r.api[i], "--etcd", r.etcd[i], "--support-duration", *memorySupport,
 			"--range-size", "64GiB", "--load-split-cpu", "-1s", "--load-split-ops", "-1",
-			"--etcd-max-request-bytes", "10MiB")
+			"--etcd-max-request-bytes", "10MiB", "--max-value-size", "8MiB")
 		r.groups = append(r.groups, own.Confine(t, n))
 		r.check(r.groups[i].LimitMemory(memoryLimit))
 	}

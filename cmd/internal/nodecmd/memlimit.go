@@ -1,6 +1,7 @@
 package nodecmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io/fs"
@@ -105,7 +106,7 @@ func lowerLimit(memory, soft int64) int64 {
 	return memory
 }
 
-// fitMemory sizes the unconfigured caches as fractions of limit.
+// fitMemory sizes the unconfigured caches and the largest value as fractions of limit.
 func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 	if limit <= 0 {
 		return
@@ -119,6 +120,9 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 	}
 	if !fs.Changed("max-loaded-replicas") {
 		c.MaxLoadedReplicas = int(plan.LoadedReplicas / defaults.LoadedReplicaBytes)
+	}
+	if !fs.Changed("max-value-size") {
+		c.MemoryValueBytes = int(plan.Value)
 	}
 	c.EntryCacheBytes, c.MemTableBytes = plan.EntryCache, plan.MemTable
 	c.ClientBytes = plan.Requests
@@ -212,7 +216,8 @@ func (m *memoryFollower) run(ctx context.Context) {
 		m.limit = limit
 		soft, sizes := m.apply(), m.sizes.Load()
 		m.cfg.Logger.Info("the memory limit changed", "limit", sizeText(limit), "soft_limit", sizeText(soft),
-			"block_cache", sizeText(sizes.CacheBytes), "row_cache", sizeText(sizes.RowCacheBytes))
+			"block_cache", sizeText(sizes.CacheBytes), "row_cache", sizeText(sizes.RowCacheBytes),
+			"max_value", valueText(cmp.Or(sizes.MemoryValueBytes, m.cfg.MaxValueBytes)))
 		if memTables := store.MaxMemTables * m.cfg.MemTableBytes; memTables > limit/2 {
 			m.cfg.Logger.Warn("the memtables are too large for the new memory limit: restart the node to resize them",
 				"memtables", sizeText(memTables))
@@ -231,6 +236,9 @@ func expectedHeap(c *server.Config, stored, soft int64) int64 {
 	}
 	return heap
 }
+
+// valueText formats a size exactly.
+func valueText(n int) string { return new(size(n)).String() }
 
 // sizeText formats a size, rounded down to whole MiB.
 func sizeText(n int64) string {

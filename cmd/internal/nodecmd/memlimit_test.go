@@ -1,12 +1,14 @@
 package nodecmd
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"math"
 	"os"
 	"runtime/debug"
+	"strings"
 	"testing"
 	"testing/fstest"
 	"testing/synctest"
@@ -177,6 +179,36 @@ func TestCachesFitTheMemoryUnlessTheirSizeIsGiven(t *testing.T) {
 	}
 }
 
+func TestTheLargestValueFitsTheMemoryUnlessItIsGiven(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		memoryMiB int64
+		flag      string
+		want      int
+		banner    string
+	}{
+		{0, "", 8 << 20, ""}, {64 << 10, "", 8 << 20, ""}, {1024, "", 8 << 20, ""}, {800, "", 8 << 20, ""},
+		{799, "", 4 << 20, "up to 4MiB"}, {512, "", 4 << 20, "up to 4MiB"}, {460, "", 4 << 20, "up to 4MiB"},
+		{256, "", 2 << 20, "up to 2MiB"}, {128, "", 1 << 20, "up to 1MiB"}, {1, "", 1 << 20, "up to 1MiB"},
+		{512, "8MiB", 8 << 20, ""}, {512, "16MiB", 16 << 20, ""}, {512, "1KiB", 1 << 10, ""},
+	} {
+		f, fs, args := &flags{memory: c.memoryMiB << 20}, pflag.NewFlagSet("", 0), []string{"--data", "d"}
+		if f.register(fs); c.flag != "" {
+			args = append(args, "--max-value-size", c.flag)
+		}
+		err := fs.Parse(args)
+		cfg, invalid := f.config(fs, io.Discard)
+		got := min(cmp.Or(cfg.MemoryValueBytes, math.MaxInt), cfg.MaxValueBytes)
+		if err = errors.Join(err, invalid); err != nil || got != c.want {
+			t.Errorf("%+v: got %d, %v", c, got, err)
+		}
+		banner := startBlock(server.Info{}, &cfg)
+		if !strings.Contains(banner, c.banner) || strings.Contains(banner, "--max-value-size") != (c.banner != "") {
+			t.Errorf("%+v: the banner is\n%s", c, banner)
+		}
+	}
+}
+
 // A heap that is mapped beyond the soft limit would lose its huge pages.
 func TestExpectedHeapFollowsTheDataAndStaysBelowTheLimit(t *testing.T) {
 	t.Parallel()
@@ -207,7 +239,7 @@ func TestANodeFollowsItsMemoryLimit(t *testing.T) {
 		"defaults": {none, nil, []step{
 			{4 * gib, 4 * gib / 8 * 7, gib, gib / 2}, {2 * gib, 2 * gib / 8 * 7, gib / 2, gib / 4},
 			{0, 2 * gib / 8 * 7, gib / 2, gib / 4}, // unreadable
-			{8 * gib, 7 * gib, gib, gib},
+			{gib / 2, gib / 16 * 7, gib / 8, gib / 16}, {8 * gib, 7 * gib, gib, gib},
 		}},
 		"GOMEMLIMIT": {2 * gib, nil, []step{
 			{4 * gib, 2 * gib, gib / 2, gib / 4}, {gib, gib / 8 * 7, gib / 4, gib / 8},
@@ -240,6 +272,9 @@ func TestANodeFollowsItsMemoryLimit(t *testing.T) {
 				got := step{want.limit, debug.SetMemoryLimit(-1), sizes.CacheBytes, sizes.ClientBytes}
 				if engineIsOffHeap && got.soft < want.soft {
 					got.soft = want.soft // see heapLimit
+				}
+				if value := server.PlanMemory(8 * want.client).Value; int64(sizes.MemoryValueBytes) != value {
+					t.Errorf("%s: values may have %d bytes at %+v", name, sizes.MemoryValueBytes, want)
 				}
 				if got != want {
 					t.Errorf("%s: got %+v, want %+v", name, got, want)

@@ -27,5 +27,6 @@ func TestTheSizingPageShowsTheMemoryPlan(t *testing.T) {
 	add("entry", "Raft entry cache", small.EntryCache, large.EntryCache)
 	add("replicas", "[Loaded replicas](#many-ranges) (`--max-loaded-replicas`)",
 		small.LoadedReplicas, large.LoadedReplicas)
+	add("value", "Largest new value (`--max-value-size`)", small.Value, large.Value)
 	doctable.Check(t, "../../../docs/operate/sizing.md", "memory", rows, *update)
 }

@@ -1,0 +1,82 @@
+package bubble
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/backup/restore"
+	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/server"
+)
+
+// The limit that a node derives from its memory refuses only new values.
+func TestASmallNodeKeepsValuesAboveItsLimit(t *testing.T) {
+	Run(t, func(t *testing.T, w *World) {
+		const limit = 1 << 10
+		var shrunk atomic.Int64
+		a := w.Site("a", 1, func(c *server.Config) {
+			sizes := new(c.WithDefaults()).MemorySizes()
+			c.Resized = func() server.MemorySizes {
+				now := sizes
+				now.MemoryValueBytes = int(shrunk.Load())
+				return now
+			}
+		})
+		b := w.Site("b", 1, func(c *server.Config) { c.MemoryValueBytes = limit })
+		db, ctx, large := a.Client(), t.Context(), bytes.Repeat([]byte("v"), limit+1)
+		wantStored := func(s *Site, keys ...string) {
+			t.Helper()
+			for _, key := range keys {
+				if got, err := s.Client().Get(ctx, []byte(key)); err != nil || !bytes.Equal(got.Value, large) {
+					t.Errorf("%s has %d bytes in %s: %v", s.Name, len(got.Value), key, err)
+				}
+			}
+		}
+		awaitCopy := func() { // the log of an idle cluster hardly advances
+			time.AfterFunc(time.Millisecond, func() { _, _ = db.Put(ctx, []byte("tick"), nil) })
+			b.AwaitCopy(a)
+		}
+		session, err := db.NewSession(ctx, time.Hour)
+		w.check(errors.Join(err, onlyError(db.Put(ctx, []byte("k/base"), large))))
+		a.StartAgent()
+		a.AwaitBackup()
+		standby := b.StartStandby(a, restore.Options{})
+		awaitCopy()
+		w.check(onlyError(db.Put(ctx, []byte("k/log"), large)))
+		w.check(onlyError(session.Put(ctx, []byte("k/attached"), large)))
+
+		shrunk.Store(limit)
+		time.Sleep(time.Second)
+		key := []byte("new")
+		for name, err := range map[string]error{
+			"put":              onlyError(db.Put(ctx, key, large)),
+			"compare-and-swap": onlyError(db.CompareAndSwap(ctx, []byte("k/log"), large, large)),
+			"session":          onlyError(session.Put(ctx, key, large)),
+			"atomic batch":     onlyError(db.Atomic(ctx, []client.Op{client.PutOp(key, large)})),
+			"transaction":      db.Txn(ctx, func(tx *client.Tx) error { tx.Put(key, large); return nil }),
+		} {
+			if !errors.Is(err, client.ErrTooLarge) || !strings.Contains(err.Error(), "--max-value-size") {
+				t.Errorf("%s: %v", name, err)
+			}
+		}
+		awaitCopy()
+		wantStored(a, "k/base", "k/log", "k/attached")
+
+		// A restore writes large values, and a client can replace them.
+		w.check(standby.Stop())
+		w.check(a.Go("restore", a.Bucket(), func(ctx context.Context, tool Tool) error {
+			o := restore.Options{Scope: restore.Scope{Prefix: "k/", As: "copy/"}}
+			return onlyError(restore.Run(ctx, tool.Client, tool.Backup, o))
+		}).Wait())
+		wantStored(a, "copy/base", "copy/log")
+		w.check(onlyError(db.CompareAndSwap(ctx, []byte("copy/log"), large, large[:limit])))
+		a.Kill()
+		w.check(onlyError(b.Promote(a, restore.PromoteOptions{})))
+		wantStored(b, "k/base", "k/log", "k/attached")
+	})
+}
