@@ -62,6 +62,7 @@ func RunStandby(
 	ctx context.Context, c *client.Client, b *format.Backup, o Options, log *slog.Logger,
 ) error {
 	s := &standby{cluster: newCluster(c, o.Timeout), backup: b, o: o, log: log}
+	defer ops.ExceedQuotas(c)() // the check of the largest value precedes the epoch
 	for {
 		err := s.serve(ctx)
 		switch {
