@@ -235,7 +235,8 @@ func (t *Table) validateValue(req *kv.Request, key, value []byte) *kv.Response {
 	if len(value) > t.cfg.MaxValueBytes {
 		return tooLarge(fmt.Sprintf("the value has %d bytes, the limit is %d (set by --max-value-size on the nodes)", len(value), t.cfg.MaxValueBytes))
 	}
-	if t.cfg.MemoryValueBytes == nil || key[0] != kv.UserPrefix || req.ExceedsQuota || req.Epoch != 0 {
+	restores := req.ExceedsQuota || req.Epoch != 0
+	if t.cfg.MemoryValueBytes == nil || key[0] != kv.UserPrefix || restores {
 		return nil
 	}
 	if limit := t.cfg.MemoryValueBytes(); limit > 0 && len(value) > limit {

@@ -56,8 +56,8 @@ func PlanMemory(limit int64) MemoryPlan {
 	p.Requests = min(limit/8, defaults.ClientBytes)
 	p.ChangeBuffers = min(p.Requests, ranges.MaxChangeBufferBytes)
 	p.Watches = int64(membudget.WatchLimit(p.Runtime, int(p.Requests)))
-	// The steps are powers of two, and lie between the usual sizes of machines. Nodes of one nominal
-	// size therefore agree, although their kernels report different amounts of memory.
+	// The steps are powers of two, and lie between the usual sizes of machines. Nodes of one
+	// nominal size therefore agree, although their kernels report different amounts of memory.
 	p.Value = kv.DefaultMaxValueBytes
 	for p.Value > minValueBytes && p.Value*memoryPerValue > limit {
 		p.Value /= 2

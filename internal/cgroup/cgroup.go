@@ -1,7 +1,7 @@
 // Package cgroup finds the control groups whose limits apply to the process.
 //
-// /proc/self/cgroup names the process's cgroup in each hierarchy, and /proc/self/mountinfo says which
-// part of a hierarchy is mounted where. A container usually has only its own cgroup mounted, so
+// /proc/self/cgroup names the process's cgroup in each hierarchy, and /proc/self/mountinfo says
+// which part of it is mounted where. A container usually has only its own cgroup mounted, so
 // the ancestors that hold the limit of its pod or task are invisible. The formats are described in
 // cgroups(7), cgroup_namespaces(7) and proc_pid_mountinfo(5).
 package cgroup
@@ -23,8 +23,8 @@ type Locator struct {
 	dirs       []string
 }
 
-// Dirs returns the directories of the process's cgroup and of its visible ancestors, innermost first.
-// They may be of either cgroup version, and need not exist.
+// Dirs returns the directories of the process's cgroup and of its visible ancestors, innermost
+// first. They may be of either cgroup version, and need not exist.
 func (l *Locator) Dirs() []string {
 	membership, err := fs.ReadFile(l.Root, "proc/self/cgroup")
 	if err != nil || string(membership) == l.membership {
@@ -76,10 +76,9 @@ func listed(list, item string) bool { return slices.Contains(strings.Split(list,
 // mount shows the cgroup root and its descendants in the directory point.
 type mount struct{ root, point string }
 
-var unescape = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`).Replace
-
 // mounts returns the mounts of a controller's hierarchy.
 func mounts(info, controller string, v1 bool) (all []mount) {
+	unescape := strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\134`, `\`).Replace
 	for line := range strings.Lines(info) {
 		before, after, _ := strings.Cut(strings.TrimSpace(line), " - ")
 		place, system := strings.Split(before, " "), strings.Split(after, " ")
@@ -104,8 +103,8 @@ func (m mount) find(root fs.FS, own string) (dir string, ok bool) {
 	if path.Base(m.root) != ".." {
 		return "", false
 	}
-	// The mount is from outside the cgroup namespace, and the kernel gives only the number of levels
-	// between their roots. The cgroup is the one at that depth that lists this process.
+	// The mount is from outside the cgroup namespace, and the kernel gives only the number of
+	// levels between their roots. The cgroup is the one at that depth that lists this process.
 	stat, _ := fs.ReadFile(root, "proc/self/stat")
 	pid, _, _ := strings.Cut(string(stat), " ")
 	tops, _ := fs.Glob(root, m.point+strings.ReplaceAll(m.root, "..", "*"))
@@ -118,7 +117,7 @@ func (m mount) find(root fs.FS, own string) (dir string, ok bool) {
 	return "", false
 }
 
-// ancestors returns the directory of a path below the mount point, and its parents up to that point.
+// ancestors returns the directory of a path below the mount point, and its parents up to there.
 func (m mount) ancestors(dir string) (all []string) {
 	for dir = path.Join("/", dir); dir != "/"; dir = path.Dir(dir) {
 		all = append(all, path.Join(m.point, dir))

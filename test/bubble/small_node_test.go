@@ -32,7 +32,8 @@ func TestASmallNodeKeepsValuesAboveItsLimit(t *testing.T) {
 		wantStored := func(s *Site, keys ...string) {
 			t.Helper()
 			for _, key := range keys {
-				if got, err := s.Client().Get(ctx, []byte(key)); err != nil || !bytes.Equal(got.Value, large) {
+				got, err := s.Client().Get(ctx, []byte(key))
+				if err != nil || !bytes.Equal(got.Value, large) {
 					t.Errorf("%s has %d bytes in %s: %v", s.Name, len(got.Value), key, err)
 				}
 			}

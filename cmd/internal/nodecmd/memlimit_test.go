@@ -79,8 +79,9 @@ func TestMemoryLimitIsTheLowestInTheCgroupHierarchy(t *testing.T) {
 			v1 + "memory.limit_in_bytes": unlimited, v1 + "node/memory.limit_in_bytes": "4000000\n",
 		}, 4000000},
 		"cgroup v1, mounted twice and elsewhere": {map[string]string{
-			member:                        "4:blkio,memory:/ab/c\n0::/\n",
-			mounts:                        mountV1("/a", "/other") + mountV1("/", "/all") + mountV1("/ab/c", "/own") + mountV2("/", "/u"),
+			member: "4:blkio,memory:/ab/c\n0::/\n",
+			mounts: mountV1("/a", "/other") + mountV1("/", "/all") +
+				mountV1("/ab/c", "/own") + mountV2("/", "/u"),
 			"other/memory.limit_in_bytes": "1\n", "all/ab/memory.limit_in_bytes": "4000000\n",
 		}, 4000000},
 		"hybrid, memory in version 2": {map[string]string{
