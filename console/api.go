@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"encoding/json"
@@ -176,6 +177,10 @@ func describe(err error) *apiError {
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrTooLarge):
 		return newError(http.StatusBadRequest, message)
 	case errors.Is(err, client.ErrDenied):
+		// The detail says who lacks what. The rest names a request that the user did not choose.
+		if e, ok := errors.AsType[*client.Error](err); ok {
+			message = cmp.Or(e.Detail, message)
+		}
 		return newError(http.StatusForbidden, message)
 	case errors.Is(err, client.ErrNotFound):
 		return newError(http.StatusNotFound, message)

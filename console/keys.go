@@ -42,6 +42,7 @@ type keyEntry struct {
 	Expires time.Time `json:"expires,omitzero"`
 	Lease   string    `json:"lease,omitempty"`
 
+	ReadOnly       bool   `json:"read_only,omitempty"`
 	Attached       bool   `json:"attached,omitempty"`
 	Session        string `json:"session,omitempty"`
 	SessionName    string `json:"session_name,omitempty"`
@@ -140,6 +141,7 @@ func getKey(k keysRequest) (any, error) {
 		return nil, err
 	}
 	out := newKeyEntry(e.Truncate(maxValueBytes))
+	out.ReadOnly = k.store.ReadOnly(k.key)
 	// The value is useful even if the sessions are unavailable.
 	session, known, _ := k.store.SessionOf(k.Context(), e)
 	if out.SessionUnknown = !known; session != nil {

@@ -23,14 +23,21 @@ function hintFor(base, keyspace) {
 }
 
 // ttlField edits draft.ttl. Call draw after draft.base has changed. read returns the fields for
-// the write, which are none if the key keeps its binding, and throws if the text is invalid.
+// the write, which are none if the key keeps its binding, or null if the text is invalid.
 export function ttlField(draft, keyspace) {
   const hint = h('p.muted', { id: 'ttl-hint' });
+  const problem = h('p.toned.bad', { id: 'ttl-problem', role: 'alert' });
+  function report(message) {
+    input.ariaInvalid = message ? true : null;
+    hint.hidden = Boolean(message);
+    render(problem, message);
+  }
   const input = h('input', {
-    value: draft.ttl, 'aria-label': 'TTL', 'aria-describedby': 'ttl-hint', autocomplete: 'off', spellcheck: 'false',
+    value: draft.ttl, 'aria-label': 'TTL', 'aria-describedby': 'ttl-hint ttl-problem',
+    autocomplete: 'off', spellcheck: 'false',
     oninput() {
       draft.ttl = input.value;
-      input.ariaInvalid = null;
+      report();
     },
   });
   function draw() {
@@ -47,11 +54,12 @@ export function ttlField(draft, keyspace) {
     try {
       return await get(url('/api/keys/ttl', { ttl: text }));
     } catch (error) {
-      input.ariaInvalid = error.kind === 'invalid';
+      if (error.kind !== 'invalid') throw error;
+      report(fmt.sentence(error.message));
       input.focus();
-      throw error;
+      return null;
     }
   }
   draw();
-  return { element: h('.ttl-field', h('label.row', 'TTL', input), hint), draw, read };
+  return { element: h('.ttl-field', h('label.row', 'TTL', input), h('div', hint, problem)), draw, read };
 }

@@ -70,9 +70,10 @@ export const timeOfDay = (clusterTime) => new Date(clusterTime) - (clock?.skew ?
 
 const spanUnits = [['d', 86400], ['h', 3600], ['min', 60], ['s', 1]];
 
-// span rounds whole seconds to two units, and omits a zero: "38 s", "1 h 30 min" or "7 d".
+// span rounds whole seconds to two units, and omits a zero: "38 s", "1 h 30 min" or "7 d". From
+// ten minutes on it drops the seconds, which would keep a whole list moving.
 function span(seconds) {
-  const [, step] = spanUnits[spanUnits.findIndex(([, size]) => seconds >= size) + 1] ?? spanUnits.at(-1);
+  const step = seconds >= 86400 ? 3600 : seconds >= 600 ? 60 : 1;
   let rest = step * Math.round(seconds / step);
   return spanUnits.flatMap(([unit, size]) => {
     const n = Math.floor(rest / size);

@@ -132,7 +132,7 @@ export function showKey(root, key, page, signal) {
       const [target, hex] = [key || bytes.unescape(draft.name), value()];
       if (!target) throw new Error('enter a key');
       const lifetime = await ttl.read();
-      if (signal.aborted || document.querySelector('dialog')) return; // left, or pressed twice
+      if (!lifetime || signal.aborted || document.querySelector('dialog')) return; // or Save was pressed twice
       const from = key || draft.target === target ? draft.base : absent;
       const { done, newer } = await write({
         title: from.absent ? 'Create this key?' : 'Save this change?', action: from.absent ? 'Create' : 'Save',
@@ -204,7 +204,7 @@ export function showKey(root, key, page, signal) {
         h('.row', h('strong', when(e)), isCurrent && ui.badge('current', 'info'),
           e.absent ? ui.badge('deleted', 'bad') : h('span.muted', fmt.bytes(e.size)),
           !older && ui.badge('oldest'),
-          !e.absent && !isCurrent && ui.button('Restore…', () => change({
+          !e.absent && !isCurrent && !current.read_only && ui.button('Restore…', () => change({
             title: 'Restore this version?', action: 'Restore', after: e, change: { restore_at: e.read_at },
             earlierBinding: bindingOf(e),
             explanation: h('p.muted', `The value from ${keyspace ? `revision ${e.version}` : when(e)} will be written as a new version.`),
@@ -218,17 +218,17 @@ export function showKey(root, key, page, signal) {
   function draw() {
     if (signal.aborted || drafts.has(id)) return;
     const tab = (!stale && view.query.get('tab')) || '';
-    const writable = current && !stale;
+    const live = current && !stale;
     render(root, ui.card({
       title: ui.keyText(key),
-      note: current?.absent && expired && ui.badge('expired', 'bad'),
-      controls: writable && [
+      note: [current?.absent && expired && ui.badge('expired', 'bad'), ' ', current?.read_only && ui.badge('read-only')],
+      controls: live && !current.read_only && [
         isEditable(current) && ui.button(current.absent ? 'Create' : 'Edit', edit, 'small'),
         !current.absent && ui.button('Delete…', () => change({
           title: 'Delete this key?', action: 'Delete', change: { delete: true },
         }), 'small')],
     }, h('.stack',
-      writable && h('div', ui.segmented('Section', [['', 'Value'], ['history', 'History']], tab, (to) => {
+      live && h('div', ui.segmented('Section', [['', 'Value'], ['history', 'History']], tab, (to) => {
         view.setQuery({ tab: to });
         history = null;
         draw();

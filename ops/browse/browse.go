@@ -38,11 +38,12 @@ type Browser struct {
 // New returns a Browser that uses c.
 func New(c *client.Client) *Browser { return &Browser{c: c} }
 
-// Permissions describes what the caller may read. It only guides requests; nodes enforce the rules.
+// Permissions describes what the caller may do. It only guides requests; nodes enforce the rules.
 type Permissions struct {
 	Admin     bool
 	Prefixes  [][]byte // of native keys; sorted, and none contains another
 	Keyspaces []string // sorted; unused for an administrator
+	writable  [][]byte // prefixes of native keys; unused for an administrator
 }
 
 // Permissions returns the caller's permissions. While the placement driver is unavailable it
@@ -85,6 +86,9 @@ func permissionsOf(reply *adminpb.ShowAccessReply) (p Permissions) {
 			if g.GetRights()&readable != 0 {
 				p.Prefixes = append(p.Prefixes, g.GetPrefix())
 			}
+			if g.GetRights()&uint32(access.Write|access.Admin) != 0 {
+				p.writable = append(p.writable, g.GetPrefix())
+			}
 		}
 		for _, g := range e.GetKeyspaces() {
 			if g.GetRights()&readable != 0 {
@@ -103,7 +107,8 @@ func permissionsOf(reply *adminpb.ShowAccessReply) (p Permissions) {
 			outer = append(outer, prefix)
 		}
 	}
-	return Permissions{Prefixes: outer, Keyspaces: slices.Compact(p.Keyspaces)}
+	p.Prefixes, p.Keyspaces = outer, slices.Compact(p.Keyspaces)
+	return p
 }
 
 // Entry is one version of a key.
@@ -154,16 +159,25 @@ type Store struct {
 	reader   reader
 	live     versioned // nil for stale reads
 	prefixes [][]byte  // that the caller may read
+	writable [][]byte  // likewise; everything in a keyspace, whose own users and roles decide
+}
+
+// ReadOnly reports whether the caller is known to lack the permission to write a key.
+func (s *Store) ReadOnly(key []byte) bool {
+	return !slices.ContainsFunc(s.writable, func(p []byte) bool { return bytes.HasPrefix(key, p) })
 }
 
 // Open returns a keyspace, or the native keys if keyspace is empty. A stale store needs no quorum,
 // and supports only List, Keys and Get.
 func (b *Browser) Open(ctx context.Context, keyspace string, stale bool) (*Store, error) {
 	perms := b.Permissions(ctx)
-	s := &Store{prefixes: [][]byte{nil}}
+	s := &Store{prefixes: [][]byte{nil}, writable: [][]byte{nil}}
 	if keyspace == "" {
 		n := &native{c: b.c, admin: perms.Admin, stale: stale}
 		s.reader, s.live, s.prefixes = n, n, perms.Prefixes
+		if !perms.Admin {
+			s.writable = perms.writable
+		}
 	} else if err := kv.CheckKeyspaceName(keyspace); err != nil {
 		return nil, ops.Errorf(client.ErrInvalid, "%v", err)
 	} else {

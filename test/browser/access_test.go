@@ -30,14 +30,17 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 			}
 		}
 	}
-	api := testport.Draw(t, 1)[0]
-	node := c.Add("--certs", dir, "--api", api)
+	ports := testport.Draw(t, 2)
+	api := ports[0]
+	node := c.Add("--certs", dir, "--api", api, "--etcd", ports[1])
 	run([]string{"cert create-ca", "cert node 127.0.0.1", "cert client root", "cert client ann"}, "--certs", dir)
 	c.KillOnCleanup()
 	node.Start()
 	run([]string{"health --wait 60s", "access grant ann read,write app/", "quota set app/ 1MiB",
-		"quota set secret/ 1MiB", "ranges split --at secret/7", "access grant ann read shared/",
-		"put shared/motd hello", "put secret/plan hidden"}, "--certs", dir, "--user", "root")
+		"quota set secret/ 1MiB", "access grant ann read shared/",
+		"put shared/motd hello", "put secret/plan hidden", "etcd create orders", "etcd create secret",
+		"access grant ann read,write --keyspace orders", "ranges split --at secret/7"},
+		"--certs", dir, "--user", "root")
 
 	root := openTab(t, startConsole(t, c, "--certs", dir, "--user", "root"))
 	root.waitText(".verdict", "1 of 1 node live")
@@ -107,7 +110,7 @@ func TestConsoleUsesTheCallersPermissions(t *testing.T) {
 	root.screenshot("overview-full-prefix")
 }
 
-// checkAMembersKeys uses the Keys page as ann, who may write app/ and read shared/.
+// checkAMembersKeys uses the Keys page as ann, who may write app/ and a keyspace, and read shared/.
 func checkAMembersKeys(b *tab, c *client.Client) {
 	t := b.t
 	session, err := c.NewSession(t.Context(), time.Minute, client.WithSessionName("worker"))
@@ -150,14 +153,13 @@ func checkAMembersKeys(b *tab, c *client.Client) {
 	expectValue(t, c, "app/note", "first")
 
 	b.visit(keyPath("shared/motd"))
-	b.click("main button", "Delete")
-	b.click("dialog button", "Delete")
-	b.waitText("dialog .notice.bad", `Delete "shared/motd": permission denied`)
-	b.click("dialog button", "Cancel")
-	b.click("main button", "Edit")
+	b.waitText(".key-detail .badge", "read-only")
+	b.waitFor("!document.querySelector('.key-detail header button')")
+	b.screenshot("member-read-only")
+	b.click("button", "New key")
 	b.click("main button", "Save")
-	b.click("dialog button", "Save")
-	b.waitText("dialog .notice.bad", `Write "shared/motd": permission denied`)
+	b.click("dialog button", "Create")
+	b.waitText("dialog .notice.bad", `User "ann" has no permission to write`)
 	b.screenshot("member-write-denied")
 	b.click("dialog button", "Cancel")
 	b.click("main button", "Cancel")
@@ -166,6 +168,16 @@ func checkAMembersKeys(b *tab, c *client.Client) {
 	b.waitText(".key-detail .error", "Permission denied")
 	b.waitFor("!document.body.textContent.includes('hidden')")
 	b.screenshot("member-read-denied")
+
+	b.visit("/keys?keyspace=orders&new=1&live=1")
+	b.waitText(".ttl-field:has(input:disabled)", "leases")
+	b.waitText(".card", "No changes yet")
+	b.fill("Key", "order")
+	b.fill("Value", "paid")
+	b.confirmWrite("Save", "Create")
+	b.waitText("pre.value", "paid")
+	b.waitText(".key-changes", "paid")
+	b.screenshot("member-keyspace")
 }
 
 // putWithNewConnections writes to a URL as curl would, until the test ends.

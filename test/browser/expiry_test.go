@@ -53,6 +53,7 @@ func TestAgesAndExpiriesFollowTheClustersClock(t *testing.T) {
 	putKey(t, c, "ages/permanent", "value")
 	b := openConsole(t, "/")
 	b.run(evaluateOnLoad(wrongClock))
+	b.prepare(`{'/api/clock': (c) => ({...c, now_millis: c.now_millis + (window.passed ?? 0)})}`)
 	b.visit(keyPath("ages/brief"))
 	b.waitText(".key-list tr", "weekexpires in 7 d")
 	b.waitFor(`/\((just now|[\d mins]+ ago)\)/.test(document.querySelector('.properties')?.textContent)`)
@@ -63,10 +64,8 @@ func TestAgesAndExpiriesFollowTheClustersClock(t *testing.T) {
 		t.Fatal(err)
 	}
 	putWithTTL(t, c, "ages/renewed", "new", 50*time.Hour)
-	b.eval(`wrongBy = -1e10;
-		window.fetch = ((original) => (url, options) =>
-			(url === '/api/clock' ? new Promise(() => {}) : original(url, options)))(window.fetch);
-		performance.now = ((now) => () => now() + 72e5)(performance.now.bind(performance))`, nil)
+	b.eval(`wrongBy = -1e10; window.passed = 72e5;
+		performance.now = ((now) => () => now() + passed)(performance.now.bind(performance))`, nil)
 	b.waitText(".key-detail .empty", "This key has expired")
 	b.waitText(".key-detail header .badge", "expired")
 	b.waitText(".key-list tr", "briefexpired 1 h")
@@ -81,7 +80,7 @@ func TestAgesAndExpiriesFollowTheClustersClock(t *testing.T) {
 	b.eval(`import('/assets/format.js').then((fmt) => {
 		performance.now = () => 0;
 		fmt.setClock(2e12, 5e6); // the cluster time is ahead of the system clocks
-		return Object.entries({1: '1 s', 59: '59 s', 60: '1 min', 61: '1 min 1 s', 3599: '59 min 59 s',
+		return Object.entries({1: '1 s', 59: '59 s', 60: '1 min', 61: '1 min 1 s', 629: '10 min', 3599: '1 h',
 			5400: '1 h 30 min', 86399: '1 d', 604762: '7 d', 129600: '1 d 12 h', 315360000: '3,650 d'})
 			.flatMap(([s, text]) => [[fmt.until(fmt.timeOfDay(2e12 + 1000 * s)), 'in ' + text],
 				[fmt.ago(2e12 - 5e6 - 1000 * s), text + ' ago']])
@@ -98,10 +97,10 @@ func TestTheEditorSetsKeepsAndRemovesATTL(t *testing.T) {
 	b := openConsole(t, "/keys?new=1")
 	b.fill("Key", key)
 	b.fill("Value", "first")
-	for _, bad := range []string{"0", "-5s", "soon", "1 2", "200000d"} {
+	for _, bad := range []string{"0", "-5s", "soon", "1 2", "99999d"} {
 		b.fill("TTL", bad)
 		b.click("main button", "Save")
-		b.waitText("main .notice.bad", fmt.Sprintf("The TTL %q is not valid", bad))
+		b.waitText(".ttl-field [role=alert]", fmt.Sprintf("The TTL %q is not valid", bad))
 		b.waitFor("document.activeElement.ariaInvalid === 'true' && !document.querySelector('dialog')")
 	}
 	b.screenshot("keys-ttl-invalid")
@@ -110,7 +109,6 @@ func TestTheEditorSetsKeepsAndRemovesATTL(t *testing.T) {
 		b.fill("TTL", ttl)
 		b.click("main button", "Save")
 		b.waitText("dialog", promise)
-		b.screenshot("keys-ttl-confirm-" + action)
 		b.click("dialog button", action)
 		b.click("main button", "Edit")
 		return lifetimeOf(t, c, key)

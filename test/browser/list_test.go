@@ -103,7 +103,7 @@ func TestAListKeepsItsStateThroughUpdatesAndReloads(t *testing.T) {
 	expectFirst("item-10/") // item-1/ has no quota, so it is last in both directions
 	b.awaitUpdate("/api/activity/usage")
 	b.waitFor("document.activeElement.value === 'item-1'")
-	b.click(".pager button", "Next")
+	b.press(kb.Escape + "j\t\t" + kb.Enter) // the rows are one tab stop, before Previous and Next
 	expectFirst("item-140/")
 	b.run(chromedp.Reload())
 	expectFirst("item-140/")

@@ -200,6 +200,10 @@ func TestBrowsingWithTheCallersPermissions(t *testing.T) {
 	if got, err := ann.b.Keyspaces(t.Context(), true); !slices.Equal(got, []string{"orders"}) {
 		t.Errorf("ann sees the keyspaces %q: %v", got, err)
 	}
+	_, err := ann.open(false).Write(t.Context(), browse.Write{Key: []byte("secret/new")})
+	if err == nil || !strings.HasPrefix(err.Error(), `write "secret/new": `) {
+		t.Errorf("the error should name what ann did: %v", err)
+	}
 	checkBindingsAreKept(browsed{t, browse.New(clients["root"]), ""}, clients["root"])
 	checkEditedLockIsReleased(ann, clients["root"])
 	checkLocks(ann, clients["root"], clients["ann"])
