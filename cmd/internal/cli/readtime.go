@@ -1,7 +1,7 @@
 package cli
 
 import (
-	"cmp"
+	"errors"
 	"regexp"
 	"strconv"
 	"strings"
@@ -56,8 +56,6 @@ const minVersion = 165_000_000_000_000_000
 type pointInTime struct {
 	version client.Version
 	time    time.Time
-	// layout is that of a time without a zone, which is local. It is empty for other forms.
-	layout string
 }
 
 // parseReadTime parses a version, an age or a time.
@@ -72,18 +70,11 @@ func parseReadTime(text string, now time.Time) (client.ReadOption, error) {
 	return client.AtTime(p.time), nil
 }
 
-// ParseTimestamp parses an --at flag into the last timestamp that a read with it would include. It
-// rejects a local time that a change of the zone's offset skips or repeats, because a guess would
-// be off by an hour.
+// ParseTimestamp parses an --at flag into the last timestamp that a read with it would include.
 func ParseTimestamp(text string, now time.Time) (hlc.Timestamp, error) {
 	p, err := parsePointInTime(text, now)
 	if err != nil || p.version != 0 {
 		return hlc.Timestamp(p.version), err
-	}
-	if p.layout != "" {
-		if err := p.checkUnambiguous(text); err != nil {
-			return 0, err
-		}
 	}
 	ms := p.time.UnixMilli()
 	if ms < 0 || ms >= 1<<(64-hlc.LogicalBits)-1 {
@@ -92,39 +83,15 @@ func ParseTimestamp(text string, now time.Time) (hlc.Timestamp, error) {
 	return hlc.New(ms+1, 0) - 1, nil
 }
 
-// checkUnambiguous returns an error unless the local clock showed the time exactly once.
-func (p pointInTime) checkUnambiguous(text string) error {
-	typed, _ := time.Parse(p.layout, text) // it has been parsed before
-	if p.layout != time.DateOnly && typed.Format(time.TimeOnly) != p.time.Format(time.TimeOnly) {
-		return Usagef("--at %s does not exist in the local time zone, whose clocks skipped it: add an offset, as in %s", text, p.time.Format(time.RFC3339))
-	}
-	_, offset := p.time.Zone()
-	for _, near := range []time.Time{p.time.Add(-humanize.Day), p.time.Add(humanize.Day)} {
-		_, other := near.Zone()
-		twin := p.time.Add(time.Duration(offset-other) * time.Second)
-		if other != offset && twin.Format(time.DateTime) == p.time.Format(time.DateTime) {
-			return Usagef("--at %s is ambiguous, because the local clocks were set back: use %s or %s", text, p.time.Format(time.RFC3339), twin.Format(time.RFC3339))
-		}
-	}
-	return nil
-}
-
 var (
 	spokenAge = regexp.MustCompile(`^([\d.]+) ?(sec|second|min|minute|hr|hour|day|week)s?$`)
-	zonedTime = regexp.MustCompile(`^(.*\d:\d\d[\d.,]*) ?(?:UTC|GMT|[Zz]|([+-]\d\d):?(\d\d)?)$`)
+	timeOfDay = regexp.MustCompile(`^\d\d?:\d\d`)
 )
 
-// standardSpelling rewrites other common forms of an age or a time zone, such as "5 minutes ago",
-// "UTC" and "+0200". Abbreviations such as CST are ambiguous, so they stay invalid.
+// standardSpelling rewrites other common forms of an age, such as "5 minutes ago".
 func standardSpelling(text string) string {
 	if text == "now" {
 		return "0s"
-	}
-	if m := zonedTime.FindStringSubmatch(text); m != nil {
-		if m[2] == "" {
-			return m[1] + "Z"
-		}
-		return m[1] + m[2] + ":" + cmp.Or(m[3], "00")
 	}
 	age := strings.TrimSuffix(text, " ago")
 	if m := spokenAge.FindStringSubmatch(age); m != nil {
@@ -151,30 +118,17 @@ func parsePointInTime(given string, now time.Time) (p pointInTime, err error) {
 		}
 		return pointInTime{time: now.Add(-age.Abs())}, nil // 5m and -5m are both five minutes ago
 	}
-	for _, layout := range []string{
-		time.RFC3339, "2006-01-02 15:04:05Z07:00", "2006-01-02T15:04Z07:00", "2006-01-02 15:04Z07:00",
-		"2006-01-02T15:04:05", "2006-01-02 15:04:05", "2006-01-02T15:04", "2006-01-02 15:04",
-		time.DateOnly,
-	} {
-		if t, err := time.ParseInLocation(layout, text, now.Location()); err == nil {
-			if strings.HasSuffix(layout, "Z07:00") {
-				layout = ""
-			}
-			return pointInTime{time: t, layout: layout}, nil
+	if timeOfDay.MatchString(text) { // today, in the zone that the time names
+		today := now
+		if t, err := humanize.ParseTime("2000-01-01 "+text, now.Location()); err == nil {
+			today = now.In(t.Location())
 		}
+		text = today.Format(time.DateOnly) + " " + text
 	}
-	for _, layout := range []string{time.TimeOnly, "15:04"} {
-		if t, err := time.Parse(layout, text); err == nil {
-			year, month, day := now.Date()
-			return pointInTime{layout: layout, time: time.Date(year, month, day,
-				t.Hour(), t.Minute(), t.Second(), t.Nanosecond(), now.Location())}, nil
-		}
+	if p.time, err = humanize.ParseTime(text, now.Location()); errors.Is(err, humanize.ErrNotATime) {
+		return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m or 2d", given)
+	} else if err != nil {
+		return p, Usagef("--at %s %v", given, err)
 	}
-	for _, layout := range []string{"15:04:05Z07:00", "15:04Z07:00"} {
-		if t, err := time.ParseInLocation(layout, text, time.UTC); err == nil {
-			year, month, day := now.In(t.Location()).Date()
-			return pointInTime{time: t.AddDate(year, int(month)-1, day-1)}, nil
-		}
-	}
-	return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m or 2d", given)
+	return p, nil
 }

@@ -17,20 +17,20 @@ func TestParseReadTime(t *testing.T) {
 		return client.AtTime(time.Date(2026, 5, day, hour, minute, second, ms*1e6, zone))
 	}
 	for text, want := range map[string]client.ReadOption{
-		"462817237401600003":        client.AtVersion(462817237401600003),
-		"10s":                       at(1, 11, 59, 50, 0),
-		"-5m":                       at(1, 11, 55, 0, 0),
-		"2d":                        at(-1, 12, 0, 0, 0),
-		"-1w1d2h":                   at(-7, 10, 0, 0, 0),
-		"1h30m":                     at(1, 10, 30, 0, 0),
-		"2026-05-01T09:30:00+02:00": at(1, 9, 30, 0, 0),
-		"2026-05-01T09:30:15.250":   at(1, 9, 30, 15, 250),
-		"2026-05-01 09:30:15":       at(1, 9, 30, 15, 0),
-		"2026-05-01T09:30":          at(1, 9, 30, 0, 0),
-		"2026-05-01 09:30":          at(1, 9, 30, 0, 0),
-		"2026-05-01":                at(1, 0, 0, 0, 0),
-		"09:30":                     at(1, 9, 30, 0, 0),
-		"9:30:15":                   at(1, 9, 30, 15, 0),
+		"462817237401600003":      client.AtVersion(462817237401600003),
+		"10s":                     at(1, 11, 59, 50, 0),
+		"-5m":                     at(1, 11, 55, 0, 0),
+		"2d":                      at(-1, 12, 0, 0, 0),
+		"-1w1d2h":                 at(-7, 10, 0, 0, 0),
+		"1h30m":                   at(1, 10, 30, 0, 0),
+		"2026-05-01 9:30 AM":      at(1, 9, 30, 0, 0),
+		"2026-05-01T09:30:15.250": at(1, 9, 30, 15, 250),
+		"2026-05-01 09:30:15":     at(1, 9, 30, 15, 0),
+		"2026-05-01T09:30":        at(1, 9, 30, 0, 0),
+		"2026-05-01 09:30":        at(1, 9, 30, 0, 0),
+		"2026-05-01":              at(1, 0, 0, 0, 0),
+		"09:30":                   at(1, 9, 30, 0, 0),
+		"9:30:15":                 at(1, 9, 30, 15, 0),
 	} {
 		got, err := parseReadTime(text, now)
 		if err != nil || got != want {
@@ -59,6 +59,7 @@ func TestParseTimestampAcceptsCommonSpellings(t *testing.T) {
 		"2026-04-24 23:00:00": {"1 week ago", "7 days", "7d ago"},
 		"2026-05-01 07:30:00": {
 			"2026-05-01 07:30:00 UTC", "2026-05-01 07:30 GMT", "2026-05-01T07:30:00.000z",
+			"2026-05-01T09:30:00+02:00",
 			"2026-05-01T09:30:00+0200", "2026-05-01 09:30:00 +0200", "2026-05-01 09:30:00+02",
 			"2026-05-01 02:00 -05:30", "07:30Z", "07:30:00 UTC", "02:30-05:00",
 		},
@@ -92,6 +93,9 @@ func TestParseTimestampRejectsAmbiguousTimes(t *testing.T) {
 	} {
 		if got, err := ParseTimestamp(text, now); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q is %v, want an error with %q: %v", text, got, want, err)
+		}
+		if got, err := parseReadTime(text, now); err == nil && want != "out of range" {
+			t.Errorf("a read at %q is at %v", text, got)
 		}
 	}
 	for text, utc := range map[string]string{

@@ -1,5 +1,0 @@
-//go:build !unix
-
-package storekey
-
-func preventCoreDumps() error { return nil }
