@@ -71,7 +71,8 @@ prints the records instead of writing them, showing tabs in the data as ␉ and 
   csv    key, separator, value, as spreadsheets write them: a quoted field may contain
          separators, line breaks and doubled quotes, and backslashes are literal
   jsonl  {"key":"…","value":"…"}, or key_b64 and value_b64 for binary data; a key with
-         "expires":"2030-01-31T12:00:00Z" expires at that time
+         "expires":"2030-01-31T12:00:00Z" expires at that time, which may also be written as in
+         SQL or a spreadsheet; one without a zone needs --time-zone
 
 An export names its own format, and must match its checksum, even if it was saved again with CRLF
 or a byte-order mark. It is verified before the first write; a long pipe is copied to $TMPDIR for
@@ -131,6 +132,9 @@ func importCommand(a *cli.App) *cobra.Command {
 				}
 				im.suggestAt = 0
 			}
+			if cmd.Flags().Changed("header-rows") && im.options.HeaderRows < 1 {
+				return cli.Usagef("--header-rows must be at least 1: use --header=false for a file without a header")
+			}
 			if err := im.options.Validate(); err != nil {
 				return err
 			}
@@ -175,6 +179,8 @@ func (im *importer) addFlags(cmd *cobra.Command) {
 	flags.StringVar(&im.options.Encoding, "encoding", "", "character encoding, such as windows-1252, if the file is not UTF-8 and has no byte-order mark")
 	flags.IntSliceVar(&im.options.Columns, "columns", nil, "key and value columns in a file with more than two, such as 1,3")
 	flags.Bool("header", false, "treat the first row as a header; columns named key and value are used if present")
+	flags.IntVar(&im.options.HeaderRows, "header-rows", 0, "like --header, for a header with this many rows")
+	flags.StringVar(&im.options.TimeZone, "time-zone", "", "zone of expiries that have none: UTC, local, +02:00 or Europe/Berlin")
 	flags.Bool("trim", false, "remove spaces around csv fields")
 	flags.Bool("exact", false, "read the file byte for byte as kv export output; --exact=false reads it as ordinary text")
 	flags.BoolVar(&im.dry, "dry-run", false, "print the records in the format of kv scan, and write nothing")
@@ -357,8 +363,8 @@ func (im *importer) open(ctx context.Context, in io.Reader) error {
 
 // printNotes prints the warnings about an input that has been read completely.
 func (im *importer) printNotes() {
-	if text := im.rows.PossibleHeader(); text != "" && !im.app.IsJSON() {
-		im.app.Logf("note   the first record is %s; if it is a header, add --header", text)
+	if text, flag := im.rows.PossibleHeader(); text != "" && !im.app.IsJSON() {
+		im.app.Logf("note   the first record is %s; if it is a header, add %s", text, flag)
 	}
 	if im.waiters > 0 {
 		im.app.Logf("note   skipped %s of holders or waiters of locks", humanize.Plural(im.waiters, "key"))

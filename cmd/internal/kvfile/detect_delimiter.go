@@ -34,6 +34,11 @@ type trial struct {
 	hasHeader        bool
 	named            bool // the header has columns named key and value
 
+	sample []Row // the first rows, including those of the header
+	// headerEnd is the line of the last row of the header, and keyless that of the second row if it
+	// has no key.
+	headerEnd, keyless int64
+
 	unclosed error // set if the head ends inside quotes
 
 	first int64 // line number of the first row, if it has one cell and later rows have two
@@ -103,7 +108,13 @@ var (
 func (t *detector) read(f form) *trial {
 	x, s := &trial{form: f}, newReader(bytes.NewReader(t.text), f)
 	defer func() {
-		x.hasHeader, x.named = s.hasHeader, s.named
+		x.hasHeader, x.named = len(s.headers) > 0, s.named
+		var header []Row
+		for _, h := range s.headers {
+			header = append(header, Row{Line: h.line, Key: h.at(s.keyAt), Value: h.at(s.valAt)})
+			x.headerEnd = h.line
+		}
+		x.sample = append(header, x.sample...)
 		if s.first < s.full {
 			x.first, x.top, x.full = s.first, s.title, s.full
 		}
@@ -125,6 +136,9 @@ func (t *detector) read(f form) *trial {
 			x.add(r, s)
 			continue
 		}
+		if errors.Is(err, errEmptyKey) && x.firstErr == nil && int(x.records)+len(s.headers) == 1 {
+			x.keyless = r.Line
+		}
 		if x.firstErr == nil || isEncodingError(err) {
 			x.firstErr = err // an encoding error takes precedence over separator errors
 		}
@@ -145,7 +159,10 @@ func (t *detector) read(f form) *trial {
 }
 
 func (x *trial) add(r Row, s *Reader) {
-	x.records++
+	if x.records++; x.records <= sampleRows {
+		x.sample = append(x.sample,
+			Row{Line: r.Line, Key: bytes.Clone(r.Key), Value: bytes.Clone(r.Value)})
+	}
 	if x.records > 1 && numberPattern.Match(r.Key) {
 		x.counted++
 	}

@@ -27,7 +27,8 @@ func (t *detector) checkFirstRow(x *trial, export bool) error {
 	header := x.names > 0 && (!export || x.both && x.records > 1) ||
 		x.word > 0 && (x.records > 2 || x.records > 1 && r.Skip > 0) &&
 			(x.numbers > 0 && x.numbers == others-1 || x.counted == x.records-1)
-	title := x.top > 0 && !isFalse(r.Header)
+	// The first of several header rows may have one cell, which spans the columns.
+	title := x.top > 0 && !isFalse(r.Header) && x.full > x.headerEnd
 	if export {
 		title = title && x.empty == 1 && x.records > 2
 	}
@@ -43,8 +44,12 @@ func (t *detector) checkFirstRow(x *trial, export bool) error {
 			flags = fmt.Sprintf("--skip-lines %d", x.top)
 		}
 		return &ambiguousError{line: x.first, text: fmt.Sprintf("this row has no value, but line %d has one: use %s if it is a title, or --header=false if it is a record", x.full, flags)}
-	case header && r.Header == nil:
-		return &ambiguousError{line: max(x.names, x.word), header: true, text: "this row looks like column names: use --header if it is a header, or --header=false if it is a record"}
+	case export && !header:
+	default:
+		if err := t.checkHeaderRows(x); err != nil || !header || r.Header != nil {
+			return err
+		}
+		return &ambiguousError{line: max(x.names, x.word), headerRows: 1, text: "this row looks like column names: use --header if it is a header, or --header=false if it is a record"}
 	}
 	return nil
 }
@@ -65,6 +70,8 @@ func (t *detector) errorWithAdvice(x *trial) error {
 	}
 	flags := t.suggestFlags(x)
 	switch {
+	case x.keyless > 0 && !isFalse(t.options.Header):
+		return fmt.Errorf("%w; if it is the second row of a header, use --header-rows 2", x.firstErr)
 	case flags == "":
 		return x.firstErr
 	case x.top > 0:
@@ -95,7 +102,10 @@ func (t *detector) suggestFlags(x *trial) string {
 		query, asks := errors.AsType[*ambiguousError](err)
 		wide, is := errors.AsType[tooManyColumnsError](err)
 		switch {
-		case again.Header == nil && (asks && query.header || is && wide.named):
+		case again.Header == nil && asks && query.headerRows > 1:
+			again.Header, again.HeaderRows = new(true), query.headerRows
+			flags = append(flags, fmt.Sprint("--header-rows ", query.headerRows))
+		case again.Header == nil && (asks && query.headerRows > 0 || is && wide.named):
 			again.Header = new(true)
 			flags = append(flags, "--header")
 		case again.Separator == "" && asks && query.separators:

@@ -14,6 +14,7 @@
 //   - A line of such a file is rejected if ordinary text would give other data.
 //   - In ordinary text, line endings and byte-order marks are not data. The separator is the
 //     character that occurs in every row, not counting decimal commas.
+//   - Only a flag skips a header. A further row that looks like part of it is rejected.
 //   - A row with more fields than expected is rejected, never truncated.
 //   - If a file can be read in two ways and neither is clearly right, it is rejected, and the error
 //     names the flags that choose between them. If one is far more likely, it is used, with a note

@@ -141,24 +141,27 @@ func encodeRecord(w io.Writer, r Record) error {
 	return e.Encode(r)
 }
 
-func parseJSON(line []byte) (key, value []byte, err error) { return decodeJSON(line, &Record{}) }
+func parseJSON(line []byte) (key, value []byte, err error) {
+	return decodeJSON(line, new(json.RawMessage))
+}
 
-// decodeJSON is like parseJSON, and leaves the other fields in r.
-func decodeJSON(line []byte, r *Record) (key, value []byte, err error) {
+// decodeJSON is like parseJSON, and also returns the expires field, if there is one.
+func decodeJSON(line []byte, expires *json.RawMessage) (key, value []byte, err error) {
 	if !utf8.Valid(line) {
 		return nil, nil, errors.New("not valid UTF-8; use key_b64 and value_b64 for binary data, or specify the file's encoding, such as --encoding windows-1252")
 	}
 	d := json.NewDecoder(bytes.NewReader(line))
 	d.DisallowUnknownFields()
 	// Older files have the ignored fields as numbers, and again as strings.
-	fields := struct {
-		*Record
+	var r struct {
+		Record
+		Expires       json.RawMessage `json:"expires"`
 		Version       json.RawMessage `json:"version"`
 		VersionString json.RawMessage `json:"version_string"`
 		After         json.RawMessage `json:"after"`
 		AfterString   json.RawMessage `json:"after_string"`
-	}{Record: r}
-	if err := d.Decode(&fields); err != nil {
+	}
+	if err := d.Decode(&r); err != nil {
 		return nil, nil, fmt.Errorf("not a JSON object with key and value: %s", jsonRemedy(err))
 	}
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
@@ -167,6 +170,7 @@ func decodeJSON(line []byte, r *Record) (key, value []byte, err error) {
 	if err := CheckJSONEscapes(line); err != nil {
 		return nil, nil, err
 	}
+	*expires = r.Expires
 	if key, err = TextOrBase64Field("key", r.Key, r.KeyB64); err != nil {
 		return nil, nil, err
 	}

@@ -1,21 +1,41 @@
 package kvfile
 
-import "github.com/flotilla-kv/flotilla/cmd/internal/cli"
+import (
+	"strings"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/humanize"
+)
 
 // Options holds the kv import flags that describe a file. Nil or empty fields are detected.
 type Options struct {
 	Format, Separator, Encoding string
 	Exact, Header, Trim         *bool
+	HeaderRows                  int // implies Header, unless that is false
+	TimeZone                    string
 	Skip                        int64
 	Columns                     []int
 	NoVerify                    bool // accept truncated and corrupt exports
 
-	inTrial  bool // suggestFlags is testing these options
-	endsInCR bool // the file's last byte is a carriage return
+	zone     *time.Location // the parsed TimeZone
+	inTrial  bool           // suggestFlags is testing these options
+	endsInCR bool           // the file's last byte is a carriage return
 }
 
-// Validate returns a usage error if the options are invalid or contradict each other.
-func (r *Options) Validate() error {
+// Validate returns a usage error if the options are invalid or contradict each other. It
+// also completes them, so it must be called before Open.
+func (r *Options) Validate() (err error) {
+	if r.HeaderRows > 0 && r.Header == nil {
+		r.Header = new(true)
+	}
+	if strings.EqualFold(r.TimeZone, "local") {
+		r.zone = time.Local
+	} else if r.TimeZone != "" {
+		if r.zone, err = humanize.ParseZone(r.TimeZone); err != nil {
+			return cli.Usagef("--time-zone %q: %v, or local", r.TimeZone, err)
+		}
+	}
 	switch {
 	case r.Format != "" && r.Format != "tsv" && r.Format != "csv" && r.Format != "jsonl":
 		return cli.Usagef("--format %q: the supported formats are tsv, csv and jsonl", r.Format)
