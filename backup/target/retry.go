@@ -2,12 +2,16 @@ package target
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"golang.org/x/time/rate"
 )
 
 const reportEvery = 15 * time.Second
+
+// ErrStillWaiting marks a report about an attempt that is slow, and has not failed yet.
+var ErrStillWaiting = errors.New("still waiting")
 
 type retryKey struct{}
 

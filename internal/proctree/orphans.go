@@ -1,6 +1,6 @@
 //go:build linux || darwin
 
-package lockcmd
+package proctree
 
 import (
 	"fmt"
@@ -10,9 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// childrenExcept lists the children of this process.
-func childrenExcept(unrelated []int) (pids []int) {
-	for pid, parent := range parents() {
+// ChildrenExcept lists the children of this process.
+func ChildrenExcept(unrelated []int) (pids []int) {
+	for pid, parent := range Parents() {
 		if parent == os.Getpid() && !slices.Contains(unrelated, pid) {
 			pids = append(pids, pid)
 		}
@@ -20,10 +20,10 @@ func childrenExcept(unrelated []int) (pids []int) {
 	return pids
 }
 
-// killOrphans kills the processes that this one has adopted from a dead supervisor. None can escape
-// by forking: a child is listed until it is reaped, and by then its own children have been adopted.
-func killOrphans(unrelated []int) (err error) {
-	for pids := childrenExcept(unrelated); len(pids) > 0; pids = childrenExcept(unrelated) {
+// KillOrphans kills the processes that this one has adopted. None can escape by forking: a child is
+// listed until it is reaped, and by then its own children have been adopted.
+func KillOrphans(unrelated []int) (err error) {
+	for pids := ChildrenExcept(unrelated); len(pids) > 0; pids = ChildrenExcept(unrelated) {
 		for _, pid := range pids {
 			if failed := unix.Kill(pid, unix.SIGKILL); failed != nil {
 				err = fmt.Errorf("cannot stop process %d (%w): end it yourself", pid, failed)

@@ -1,4 +1,4 @@
-package lockcmd
+package proctree
 
 import (
 	"os"
@@ -7,13 +7,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func executable() (string, error) { return os.Executable() }
+// Executable returns the path of this binary.
+func Executable() (string, error) { return os.Executable() }
 
-// adoptOrphans does nothing, because macOS always gives orphans to launchd.
-func adoptOrphans() (*syscall.SysProcAttr, error) { return nil, nil }
+// AdoptOrphans does nothing, because macOS always gives orphans to launchd.
+func AdoptOrphans() (*syscall.SysProcAttr, error) { return nil, nil }
 
-// parents returns the parent of each process on the machine.
-func parents() map[int]int {
+// Parents returns the parent of each process on the machine.
+func Parents() map[int]int {
 	all := map[int]int{}
 	processes, _ := unix.SysctlKinfoProcSlice("kern.proc.all")
 	for i := range processes {

@@ -1,4 +1,4 @@
-package lockcmd
+package proctree
 
 import (
 	"bytes"
@@ -10,18 +10,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// executable returns a path of this binary that works even after an upgrade has replaced it.
-func executable() (string, error) { return "/proc/self/exe", nil }
+// Executable returns a path of this binary that works even after an upgrade has replaced it.
+func Executable() (string, error) { return "/proc/self/exe", nil }
 
-// adoptOrphans makes this process the parent of its orphaned descendants, and returns the
+// AdoptOrphans makes this process the parent of its orphaned descendants, and returns the
 // attributes of a child that must not outlive it.
-func adoptOrphans() (*syscall.SysProcAttr, error) {
+func AdoptOrphans() (*syscall.SysProcAttr, error) {
 	attr := &syscall.SysProcAttr{Pdeathsig: unix.SIGKILL}
 	return attr, unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 }
 
-// parents returns the parent of each process on the machine.
-func parents() map[int]int {
+// Parents returns the parent of each process on the machine.
+func Parents() map[int]int {
 	all := map[int]int{}
 	entries, _ := os.ReadDir("/proc")
 	for _, e := range entries {

@@ -14,10 +14,13 @@ import (
 const (
 	timeout        = time.Minute
 	maxOutputBytes = 1 << 20
+	// outputDelay limits the wait for processes that outlast the command, and may hold its output.
+	outputDelay = time.Second
 )
 
 // Run runs a command line without a shell, and returns its standard output. The error begins with
-// the name of the program, and never quotes the arguments or the standard output.
+// the name of the program, and never quotes the arguments or the standard output. The command can
+// prompt on the terminal. Its processes end with the call or with this process (see supervisor.go).
 func Run(ctx context.Context, line string) ([]byte, error) {
 	args := SplitWords(line)
 	if len(args) == 0 {
@@ -26,10 +29,10 @@ func Run(ctx context.Context, line string) ([]byte, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("did not finish within %v", timeout))
 	defer cancel()
 	var stdout, stderr limitedBuffer
-	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
-	cmd.WaitDelay = time.Second // its children may keep the output open
-	err := cmd.Run()
+	cmd.WaitDelay = outputDelay
+	err := runSupervised(ctx, cmd)
 	_, exited := errors.AsType[*exec.ExitError](err)
 	switch {
 	case ctx.Err() != nil:
@@ -42,6 +45,15 @@ func Run(ctx context.Context, line string) ([]byte, error) {
 		return nil, fmt.Errorf("%s cannot be run: %v", args[0], err)
 	}
 	return stdout.data, nil
+}
+
+// runDirectly runs cmd, and kills it, but not its children, if ctx ends.
+func runDirectly(ctx context.Context, cmd *exec.Cmd) error {
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Kill() })()
+	return cmd.Wait()
 }
 
 // excerpt returns the first words of a message. It cuts none, so that the caller can still

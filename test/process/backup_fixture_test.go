@@ -25,14 +25,21 @@ var writeFixture = flag.Bool("process.write-backup-fixture", false,
 // all. Never regenerate one.
 const backupFixtures = "testdata/backups"
 
-// forEachBackupFixture calls test with the directory of each fixture.
+// forEachBackupFixture calls test with a copy of each fixture's directory, whose key is private.
 func forEachBackupFixture(t *testing.T, test func(t *testing.T, dir string)) {
+	run := func(name string) {
+		t.Run(name, func(t *testing.T) {
+			dir := filepath.Join(t.TempDir(), name)
+			noError(t, os.CopyFS(dir, os.DirFS(filepath.Join(backupFixtures, name))))
+			noError(t, os.Chmod(filepath.Join(dir, "key"), 0o600))
+			test(t, dir)
+		})
+	}
 	for version := 1; version <= format.Version; version++ {
-		name := fmt.Sprint("format-", version)
-		t.Run(name, func(t *testing.T) { test(t, filepath.Join(backupFixtures, name)) })
+		run(fmt.Sprint("format-", version))
 	}
 	for _, release := range releasesSince(thirdRelease) {
-		t.Run(release, func(t *testing.T) { test(t, filepath.Join(backupFixtures, release)) })
+		run(release)
 	}
 }
 

@@ -25,7 +25,7 @@ func TestDebugReadsTheDirectoriesOfEachRelease(t *testing.T) {
 			root := t.TempDir()
 			unpack(t, filepath.Join(releasedDir, release, end, "data.tar.gz"), root)
 			dir := filepath.Join(root, "n1")
-			before, key := directoryContents(t, dir), storeKeyFlags(release+"/"+end)
+			before, key := directoryContents(t, dir), storeKeyFlags(t, release+"/"+end)
 			logged := `"user/150"`
 			if release == previousRelease && end == "killed" {
 				logged = "c/version" // the other ranges are dormant, and have no log

@@ -15,6 +15,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/internal/atomicfile"
+	"github.com/flotilla-kv/flotilla/internal/keyguard"
 	"github.com/flotilla-kv/flotilla/internal/textfile"
 )
 
@@ -30,8 +31,11 @@ type Key struct {
 
 var _ format.Key = (*Key)(nil)
 
-// Generate returns a new key.
+// Generate returns a new key, and disables core dumps.
 func Generate() (*Key, error) {
+	if err := keyguard.DisableCoreDumps(); err != nil {
+		return nil, err
+	}
 	//lint:ignore SA1019 age cannot combine a post-quantum key with users' X25519 recipients
 	id, err := age.GenerateX25519Identity()
 	if err != nil {
@@ -40,8 +44,23 @@ func Generate() (*Key, error) {
 	return &Key{[]age.Identity{id}, id.String(), id.Recipient().String()}, nil
 }
 
-// Load reads a key file, which may also be a pipe. Its errors never contain the file's contents.
+// Load reads a key file, which may also be a pipe, and disables core dumps. It refuses a file that
+// everyone can read. Its errors never contain the file's contents.
 func Load(path string) (*Key, error) {
+	if err := keyguard.DisableCoreDumps(); err != nil {
+		return nil, err
+	}
+	key, err := read(path)
+	if err != nil {
+		return nil, err
+	}
+	if err := keyguard.CheckFile(path); err != nil {
+		return nil, fmt.Errorf("the backup key is exposed: %w", err)
+	}
+	return key, nil
+}
+
+func read(path string) (*Key, error) {
 	if strings.HasPrefix(strings.ToUpper(strings.TrimSpace(path)), "AGE-SECRET-KEY-") {
 		return nil, errors.New("the backup key must be the path of a key file, not the key itself")
 	}

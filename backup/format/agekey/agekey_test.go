@@ -175,6 +175,10 @@ func TestKeyFiles(t *testing.T) {
 			t.Errorf("the loaded key is %v: %v", loaded, err)
 		}
 	}
+	check(t, os.Chmod(path, 0o644))
+	if _, err := Load(path); err == nil || !strings.Contains(err.Error(), "chmod o=") {
+		t.Errorf("a key that everyone can read: %v", err)
+	}
 	check(t, os.WriteFile(path, saved[:len(saved)-3], 0o600))
 	_, truncated := Load(path)
 	_, asPath := Load(key.secret)

@@ -1,6 +1,7 @@
 package s3
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
+	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/internal/secretcmd"
 )
 
@@ -32,7 +34,7 @@ func findCredentials(instanceRole bool) (*credentials.Credentials, error) {
 	case err != nil:
 		return nil, fmt.Errorf("no S3 credentials: %w", err)
 	case p.hasKeys() || p["sso_role_name"] == "" && p["credential_process"] != "":
-		return credentials.New(&profileCredentials{}), nil
+		return credentials.New(&profileCredentials{slowAfter: slowProcess}), nil
 	case p["sso_role_name"] != "":
 		return credentials.NewFileAWSCredentials("", profileName()), nil
 	case p["role_arn"] != "":
@@ -48,14 +50,26 @@ func (p profile) hasKeys() bool {
 const (
 	// refreshEvery is the time after which keys without an expiry are read again.
 	refreshEvery = 10 * time.Second
+	// slowProcess is how long a credential_process runs before that is reported.
+	slowProcess = 5 * time.Second
 )
 
 // profileCredentials provides the keys in a profile, or those of its credential_process. The
 // library's provider runs that without a timeout, and rejects quotes and bare commands.
-type profileCredentials struct{ credentials.Expiry }
+type profileCredentials struct {
+	credentials.Expiry
+	slowAfter time.Duration
+}
 
 // Retrieve implements credentials.Provider.
 func (c *profileCredentials) Retrieve() (credentials.Value, error) {
+	return c.RetrieveWithCredContext(&credentials.CredContext{})
+}
+
+// RetrieveWithCredContext implements credentials.Provider.
+func (c *profileCredentials) RetrieveWithCredContext(
+	caller *credentials.CredContext,
+) (credentials.Value, error) {
 	p, err := loadProfile()
 	if err != nil {
 		return credentials.Value{}, err
@@ -65,7 +79,8 @@ func (c *profileCredentials) Retrieve() (credentials.Value, error) {
 		SessionToken: p.get("aws_session_token"),
 	}
 	if !p.hasKeys() {
-		if v, err = runCredentialProcess(p["credential_process"]); err != nil {
+		ctx := cmp.Or(caller.Context, context.Background())
+		if v, err = c.runProcess(ctx, p["credential_process"]); err != nil {
 			return credentials.Value{}, err
 		}
 	}
@@ -77,19 +92,26 @@ func (c *profileCredentials) Retrieve() (credentials.Value, error) {
 	return v, nil
 }
 
-// RetrieveWithCredContext implements credentials.Provider.
-func (c *profileCredentials) RetrieveWithCredContext(
-	*credentials.CredContext,
-) (credentials.Value, error) {
-	return c.Retrieve()
-}
-
-func runCredentialProcess(line string) (v credentials.Value, err error) {
+func (c *profileCredentials) runProcess(
+	caller context.Context, line string,
+) (v credentials.Value, err error) {
 	args := secretcmd.SplitWords(line)
 	if len(args) == 0 {
 		return v, errors.New("the AWS profile has lost its keys: check the shared credentials file")
 	}
-	switch out, err := secretcmd.Run(context.Background(), line); {
+	// An interruption stops the process. The deadline of one request does not, because a slow login
+	// would then never finish.
+	ctx, cancel := context.WithCancel(context.WithoutCancel(caller))
+	defer cancel()
+	defer context.AfterFunc(caller, func() {
+		if errors.Is(caller.Err(), context.Canceled) {
+			cancel()
+		}
+	})()
+	defer time.AfterFunc(c.slowAfter, func() { //lint:allow clock a real process
+		target.ReportRetry(caller, fmt.Errorf("%w for credential_process %s", target.ErrStillWaiting, args[0]))
+	}).Stop()
+	switch out, err := secretcmd.Run(ctx, line); {
 	case err != nil:
 		return v, fmt.Errorf("credential_process %w", err)
 	case json.Unmarshal(out, &v) != nil || v.AccessKeyID == "" || v.SecretAccessKey == "":

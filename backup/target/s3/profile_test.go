@@ -1,12 +1,16 @@
 package s3
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/flotilla-kv/flotilla/backup/target"
 )
 
 // openWithConfig opens a bucket with the profile "p" of a config file. Its requests go to f.
@@ -100,5 +104,14 @@ echo "{\"Version\":1,\"AccessKeyId\":\"id$1\",\"SecretAccessKey\":\"s\"}"`
 		if err != nil || !strings.Contains(got, "Credential="+want+"/") {
 			t.Errorf("%s: signed with %q: %v", args, got, err)
 		}
+	}
+}
+
+func TestASlowCredentialProcessIsReportedAndCanBeInterrupted(t *testing.T) {
+	ctx, interrupt := context.WithCancelCause(t.Context())
+	defer interrupt(nil)
+	_, err := new(profileCredentials).runProcess(target.OnRetry(ctx, interrupt), "sleep 100")
+	if !errors.Is(err, context.Canceled) || !errors.Is(context.Cause(ctx), target.ErrStillWaiting) {
+		t.Errorf("reported %v, and returned %v", context.Cause(ctx), err)
 	}
 }

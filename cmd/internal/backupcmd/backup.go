@@ -44,6 +44,10 @@ credentials file (AWS_PROFILE).`,
 // WarnOnRetry returns a context under which commands say why they are waiting for an object store.
 func WarnOnRetry(ctx context.Context, a *cli.App) context.Context {
 	return target.OnRetry(ctx, func(err error) {
+		if errors.Is(err, target.ErrStillWaiting) {
+			a.Logf("warning: %s", humanize.Printable(err.Error()))
+			return
+		}
 		a.Logf("warning: %s; retrying", humanize.Printable(err.Error()))
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"strconv"
 	"strings"
@@ -74,7 +75,8 @@ func (s *session) run(cmd *cobra.Command, f func(context.Context) error) (err er
 	if err := s.parseFlags(); err != nil {
 		return err
 	}
-	keys, err := storekey.Load(cmd.Context(), cmd.Flags(), s.data)
+	log := slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), nil))
+	keys, err := storekey.Load(cmd.Context(), cmd.Flags(), s.data, log)
 	if err != nil {
 		return err
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/proctree"
 )
 
 const (
@@ -73,8 +74,8 @@ func (l *locker) runCommand(
 	if ctx.Err() != nil { // a signal arrived before the subscription
 		return fmt.Errorf("interrupted before %q started", l.argv[0])
 	}
-	unrelated := childrenExcept(nil) // such as daemons from earlier commands of flotilla shell
-	if _, err := adoptOrphans(); err != nil {
+	unrelated := proctree.ChildrenExcept(nil) // such as daemons from earlier commands of flotilla shell
+	if _, err := proctree.AdoptOrphans(); err != nil {
 		return fmt.Errorf("become the parent of orphaned processes: %w", err)
 	}
 	cmd, control, outcomes, err := l.startSupervisor(session, held)
@@ -103,7 +104,7 @@ func (l *locker) runCommand(
 		return l.lostError(cause, "; the command was stopped")
 	}
 	result := "the command was stopped"
-	if err := killOrphans(unrelated); err != nil {
+	if err := proctree.KillOrphans(unrelated); err != nil {
 		result = err.Error()
 	} else if runtime.GOOS != "linux" {
 		result = "check that none of the command's processes is still running"
@@ -114,7 +115,7 @@ func (l *locker) runCommand(
 func (l *locker) startSupervisor(
 	session *client.Session, held *recipes.Held,
 ) (cmd *exec.Cmd, control, outcomes *os.File, err error) {
-	self, err := executable()
+	self, err := proctree.Executable()
 	if err != nil {
 		return nil, nil, nil, err
 	}

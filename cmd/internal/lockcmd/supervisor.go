@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/proctree"
 )
 
 const (
@@ -125,7 +126,7 @@ func (s *supervisor) run(ctx context.Context, argv []string, messages <-chan mes
 
 func (s *supervisor) start(argv []string) error {
 	runtime.LockOSThread() // the parent-death signal follows the thread that started the child
-	attr, err := adoptOrphans()
+	attr, err := proctree.AdoptOrphans()
 	if err != nil {
 		return fmt.Errorf("become the parent of orphaned processes: %w", err)
 	}
@@ -212,7 +213,7 @@ func (s *supervisor) forward(now time.Duration) {
 // descendants returns the command's processes. A daemon is one in another session.
 func (s *supervisor) descendants(includeDaemons bool) (pids []int) {
 	children, queue := map[int][]int{}, []int{os.Getpid()}
-	for pid, parent := range parents() {
+	for pid, parent := range proctree.Parents() {
 		// Without adoption, init becomes the parent of an orphan. Older listings are not trusted,
 		// because PIDs are reused.
 		if parent == 1 && s.stopBy != 0 && s.known[pid] {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/internal/atomicfile"
+	"github.com/flotilla-kv/flotilla/internal/keyguard"
 	"github.com/flotilla-kv/flotilla/store/encfs"
 )
 
@@ -22,6 +23,9 @@ print the key instead. Keep a copy elsewhere: a store cannot be read without its
 		Example: "  flotilla-node generate-key /etc/flotilla/store.key",
 		Args:    cli.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if err := keyguard.DisableCoreDumps(); err != nil {
+				return err
+			}
 			text, id := encfs.GenerateKey()
 			path := args[0]
 			switch path {

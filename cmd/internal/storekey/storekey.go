@@ -7,14 +7,17 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"regexp"
 	"strings"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/spf13/pflag"
 
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/keyguard"
 	"github.com/flotilla-kv/flotilla/internal/secretcmd"
 	"github.com/flotilla-kv/flotilla/server/repair"
 	"github.com/flotilla-kv/flotilla/store"
@@ -26,6 +29,8 @@ const (
 	fileVariable, commandVariable = "FLOTILLA_STORE_KEY", "FLOTILLA_STORE_KEY_COMMAND"
 
 	maxFileBytes = 64 << 10
+	// slowAfter is how long the keys may take before a warning says what the process waits for.
+	slowAfter = 2 * time.Second
 )
 
 // Register defines the flags.
@@ -38,27 +43,39 @@ func Register(fs *pflag.FlagSet) {
 
 // Load returns the keys that the flags or their variables name, for the store in dataDir. It
 // returns none if neither is set. Errors never quote a key.
-func Load(ctx context.Context, fs *pflag.FlagSet, dataDir string) (keys encfs.Keys, err error) {
+func Load(
+	ctx context.Context, fs *pflag.FlagSet, dataDir string, log *slog.Logger,
+) (keys encfs.Keys, err error) {
 	path, hasPath := setting(fs, fileFlag, fileVariable)
 	command, hasCommand := setting(fs, commandFlag, commandVariable)
 	switch {
 	case hasPath && hasCommand:
 		return nil, cli.Usagef("--%s and --%s exclude each other: set only one, or its variable", fileFlag, commandFlag)
-	case hasPath:
-		keys, err = fromFile(ctx, path, dataDir)
-	case hasCommand:
-		keys, err = fromCommand(ctx, command)
-	default:
+	case !hasPath && !hasCommand:
 		return nil, nil
 	}
+	if err := keyguard.DisableCoreDumps(); err != nil {
+		return nil, err
+	}
+	if hasPath {
+		defer warnIfSlow(log, "waiting for the store key: nothing has finished writing the file of --store-key").Stop()
+		keys, err = fromFile(ctx, path, dataDir)
+	} else {
+		defer warnIfSlow(log, "waiting for the store key: --store-key-command is still running, and has a minute to finish").Stop()
+		keys, err = fromCommand(ctx, command)
+	}
 	if err == nil {
-		return keys, preventCoreDumps()
+		return keys, nil
 	}
 	err = errors.New(Redact(err.Error()))
 	if id := neededKey(dataDir); id != "" {
 		return nil, fmt.Errorf("%w; %q needs store key %s", err, dataDir, id)
 	}
 	return nil, fmt.Errorf("%w; for a new store, create a key with flotilla-node generate-key", err)
+}
+
+func warnIfSlow(log *slog.Logger, message string) *time.Timer {
+	return time.AfterFunc(slowAfter, func() { log.Warn(message) })
 }
 
 // neededKey returns the ID of the key that a directory needs, or "". An unfinished repair has moved
@@ -128,6 +145,9 @@ func fromFile(ctx context.Context, path, dataDir string) (encfs.Keys, error) {
 	keys, err := encfs.ParseKeys(text)
 	if err != nil {
 		return nil, fmt.Errorf("--%s %s: %w", fileFlag, path, err)
+	}
+	if err := keyguard.CheckFile(path); err != nil {
+		return nil, fmt.Errorf("--%s: %w", fileFlag, err)
 	}
 	return keys, nil
 }

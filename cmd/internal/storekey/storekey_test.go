@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -43,6 +44,8 @@ func TestWhereKeysComeFrom(t *testing.T) {
 		t.Errorf("the key has mode %v", info.Mode())
 	}
 	_ = os.WriteFile("short", []byte(secret[:40]), 0o600)
+	_ = os.WriteFile("exposed", text, 0o600)
+	_ = os.Chmod("exposed", 0o644)
 	_ = os.Symlink("data/key", "link")
 	for _, c := range [][2]string{
 		{"--store-key=my key", ""},
@@ -59,6 +62,7 @@ func TestWhereKeysComeFrom(t *testing.T) {
 		{"--store-key=" + secret[:20] + "-_" + secret[22:] + ",x", "no such file"},
 		{"--store-key=/run/credentials/a-rather-long-name-of-a-unit/key", "/a-rather-long-name-of-a-unit/key"},
 		{"--store-key=short", "line 1 is not a key"},
+		{"--store-key=exposed", "chmod o="},
 		{"--store-key=/dev/zero", "too large"},
 		{"--store-key=link", "inside the data directory"},
 		{"--store-key=" + filepath.Join(dir, "data/key"), "inside the data directory"},
@@ -70,7 +74,7 @@ func TestWhereKeysComeFrom(t *testing.T) {
 		fs := pflag.NewFlagSet("", pflag.PanicOnError)
 		Register(fs)
 		_ = fs.Parse(c[:1])
-		keys, err := Load(t.Context(), fs, "data")
+		keys, err := Load(t.Context(), fs, "data", slog.New(slog.DiscardHandler))
 		if c[1] == "" && (err != nil || keys.ID() != want.ID()) ||
 			c[1] != "" && !strings.Contains(fmt.Sprint(err), c[1]) ||
 			strings.Contains(fmt.Sprint(err), secret[:20]) {
@@ -90,7 +94,8 @@ func TestAFailedCommandNamesTheKeyOfAnUnfinishedRepair(t *testing.T) {
 	fs := pflag.NewFlagSet("", pflag.PanicOnError)
 	Register(fs)
 	_ = fs.Parse([]string{"--store-key-command=false"})
-	if _, err := Load(t.Context(), fs, dir); !strings.HasSuffix(fmt.Sprint(err), "store key 0123456789abcdef") {
+	_, err := Load(t.Context(), fs, dir, slog.New(slog.DiscardHandler))
+	if !strings.HasSuffix(fmt.Sprint(err), "store key 0123456789abcdef") {
 		t.Errorf("got %v", err)
 	}
 }

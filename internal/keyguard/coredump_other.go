@@ -1,0 +1,5 @@
+//go:build !unix
+
+package keyguard
+
+func disableCoreDumps() error { return nil }

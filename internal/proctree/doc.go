@@ -1,0 +1,2 @@
+// Package proctree finds, adopts and kills the descendants of a process, on Linux and macOS.
+package proctree

@@ -1,0 +1,10 @@
+//go:build !linux && !darwin
+
+package secretcmd
+
+import (
+	"context"
+	"os/exec"
+)
+
+func runSupervised(ctx context.Context, cmd *exec.Cmd) error { return runDirectly(ctx, cmd) }
