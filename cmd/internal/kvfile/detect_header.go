@@ -70,7 +70,7 @@ func (t *detector) errorWithAdvice(x *trial) error {
 	}
 	flags := t.suggestFlags(x)
 	switch {
-	case x.keyless > 0 && !isFalse(t.options.Header):
+	case x.keyless > 0 && x.invalid == 1 && !isFalse(t.options.Header):
 		return fmt.Errorf("%w; if it is the second row of a header, use --header-rows 2", x.firstErr)
 	case flags == "":
 		return x.firstErr

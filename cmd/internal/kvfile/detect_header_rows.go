@@ -21,8 +21,15 @@ var (
 	annotationPattern = regexp.MustCompile(
 		`(?i)^\s*(:?[-=_]{3,}:?|\(.+\)|(string|text|n?(var)?char|(big)?int(eger)?|float|double|decimal|` +
 			`number|numeric|bool(ean)?|date(time)?|timestamp|uuid|jsonb?)\d*(\([\d, ]+\))?)\s*$`)
-	// missingPattern matches what records have in place of a value.
-	missingPattern = regexp.MustCompile(`(?i)^\s*(|-|\?|#?n/?a|nan|null|nil|none|unknown|\\N)\s*$`)
+	// columnPattern matches a common column name.
+	columnPattern = regexp.MustCompile(
+		`(?i)^\s*(\pL+[ _-])?(id|key|value|name|code|sku|item|product|user|title|label|description|` +
+			`type|status|category|city|country|address|e?mail|phone|url|price|amount|date|notes?)\s*$`)
+	// oddNumberPattern matches what a record may have in a column of numbers: a missing value, a
+	// spreadsheet's error, or a number with a comment or in another script.
+	oddNumberPattern = regexp.MustCompile(
+		`(?i)^\s*(|-|\?|n/?a|nan|null|nil|none|unknown|\\N|[-+]?inf(inity)?|#\pL.*|` +
+			`.*\d[.,]\d.*|\PL*\p{Nd}\PL*)\s*$`)
 )
 
 // checkHeaderRows returns an error if the header probably has more rows than the options say. The
@@ -76,9 +83,10 @@ func continuesHeader(above, r Row, below []Row) bool {
 	}
 	_, names := namesColumns(r)
 	switch {
-	case names, annotates(r) && !nearlyAll(annotates):
+	case names, columnPattern.Match(r.Key) && columnPattern.Match(r.Value),
+		annotates(r) && !nearlyAll(annotates):
 		return true
-	case missingPattern.Match(r.Value), numberPattern.Match(r.Value):
+	case oddNumberPattern.Match(r.Value), numberPattern.Match(r.Value):
 		return false
 	case nearlyAll(func(b Row) bool { return numberPattern.Match(b.Value) }):
 		return true

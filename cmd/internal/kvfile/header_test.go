@@ -27,6 +27,7 @@ func TestNoRowOfAHeaderIsImported(t *testing.T) {
 		{"sku,price\nArtikel,Preis\ntext,€\n", numbers},
 		{"name,email\nNom,Courriel\n", emails},
 		{"name,city\nNom,Ville\n", "user/2,Rome\nuser/1,Oslo\n"},
+		{"Details,Place\nuser_id,city\n", words},
 		{"Person,Home\nkey,value\n", words},
 		{"name,city\n----,----\n", words},
 		{"name,city\nvarchar(20),text\n", words},
@@ -61,6 +62,9 @@ func TestNoRecordIsTakenForAHeader(t *testing.T) {
 	}{
 		{"key,value\n", "b,1\na,2\nc,3\n", Options{Header: new(true)}},
 		{"key,value\n", "b,n/a\na,2\nc,3\n", Options{Header: new(true)}},
+		{"key,value\n", "b,#DIV/0!\na,2\nc,3\n", Options{Header: new(true)}},
+		{"key,value\n", "b,about 1.5\na,2\nc,3\n", Options{Header: new(true)}},
+		{"key,value\n", "name,shop\nmode,fast\n", Options{Header: new(true)}},
 		{"key,value\n", "b,\na,2\nc,3\n", Options{Header: new(true)}},
 		{"key,value\n", "bo,Rome\nal,Rome\ncy,Oslo\n", Options{Header: new(true)}},
 		{"key,value\n", "user/1,Al\nuser/2,7\nuser/3,8\n", Options{Header: new(true)}},
