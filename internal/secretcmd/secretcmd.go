@@ -26,7 +26,7 @@ func Run(ctx context.Context, line string) ([]byte, error) {
 	if len(args) == 0 {
 		return nil, errors.New("is empty")
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("did not finish within %v", timeout))
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("it did not finish within %v", timeout))
 	defer cancel()
 	var stdout, stderr limitedBuffer
 	cmd := exec.Command(args[0], args[1:]...)
@@ -36,7 +36,7 @@ func Run(ctx context.Context, line string) ([]byte, error) {
 	_, exited := errors.AsType[*exec.ExitError](err)
 	switch {
 	case ctx.Err() != nil:
-		return nil, fmt.Errorf("%s %w", args[0], context.Cause(ctx))
+		return nil, fmt.Errorf("%s was stopped: %w", args[0], context.Cause(ctx))
 	case stdout.full || stderr.full:
 		return nil, fmt.Errorf("%s printed more than %d bytes", args[0], maxOutputBytes)
 	case exited:
