@@ -29,7 +29,7 @@ import (
 
 const (
 	supervisorName = "flotilla-secret-command"
-	// stopGrace is the time between SIGTERM and SIGKILL, in which a prompt can restore the terminal.
+	// stopGrace is the time from SIGTERM to SIGKILL, in which a prompt can restore the terminal.
 	stopGrace    = 250 * time.Millisecond
 	pollInterval = 10 * time.Millisecond
 	// exitCannotRun is the exit code, as in shells, for a command that has none of its own.

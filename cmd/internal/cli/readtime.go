@@ -125,7 +125,8 @@ func parsePointInTime(given string, now time.Time) (p pointInTime, err error) {
 		}
 		text = today.Format(time.DateOnly) + " " + text
 	}
-	if p.time, err = humanize.ParseTime(text, now.Location()); errors.Is(err, humanize.ErrNotATime) {
+	p.time, err = humanize.ParseTime(text, now.Location())
+	if errors.Is(err, humanize.ErrNotATime) {
 		return p, Usagef("--at %s: expected a version, a time such as 2026-05-01T09:30 or 09:30 (today), or an age such as 5m or 2d", given)
 	} else if err != nil {
 		return p, Usagef("--at %s %v", given, err)

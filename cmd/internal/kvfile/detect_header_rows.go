@@ -79,7 +79,8 @@ func continuesHeader(above, r Row, below []Row) bool {
 		return len(below) > 1 && others <= len(below)/4
 	}
 	annotates := func(r Row) bool {
-		return annotationPattern.Match(r.Key) && (len(r.Value) == 0 || annotationPattern.Match(r.Value))
+		return annotationPattern.Match(r.Key) &&
+			(len(r.Value) == 0 || annotationPattern.Match(r.Value))
 	}
 	_, names := namesColumns(r)
 	switch {

@@ -74,7 +74,8 @@ func (l *locker) runCommand(
 	if ctx.Err() != nil { // a signal arrived before the subscription
 		return fmt.Errorf("interrupted before %q started", l.argv[0])
 	}
-	unrelated := proctree.ChildrenExcept(nil) // such as daemons from earlier commands of flotilla shell
+	// Earlier commands of flotilla shell may have left daemons behind.
+	unrelated := proctree.ChildrenExcept(nil)
 	if _, err := proctree.AdoptOrphans(); err != nil {
 		return fmt.Errorf("become the parent of orphaned processes: %w", err)
 	}
