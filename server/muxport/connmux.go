@@ -112,10 +112,11 @@ func (d *connMux) dispatchHTTP2(ctx context.Context, raw, conn net.Conn, encrypt
 		closeAfterRefusal(conn)
 		return
 	}
-	begun, protocol := &sniffedConn{Conn: sniffed, r: sniffed}, d.HTTPProtocol
-	if sniffed.grpc {
-		protocol = d.GRPCProtocol
+	conn, protocol := sniffed, d.GRPCProtocol
+	if !sniffed.grpc {
+		conn, protocol = newHTTPConn(sniffed), d.HTTPProtocol
 	}
+	begun := &sniffedConn{Conn: conn, r: conn}
 	d.register(raw, begun, protocol)
 	idle.Close()
 	if encrypted != nil {

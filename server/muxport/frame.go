@@ -13,9 +13,10 @@ import (
 // Sizes from RFC 9113.
 const (
 	frameHeaderBytes   = 9
-	defaultFrameBytes  = 16 << 10 // gRPC does not raise it
+	defaultFrameBytes  = 16 << 10 // neither server raises it
 	defaultHeaderTable = 4 << 10
 	defaultWindow      = 1<<16 - 1
+	maxWindow          = 1<<31 - 1
 	maxStreamID        = 1<<31 - 1
 )
 
@@ -109,7 +110,7 @@ func (h *headerBlock) add(f frame) error {
 		h.fields = h.fields[:0]
 	}
 	if !ok {
-		return http2.ConnectionError(http2.ErrCodeProtocol)
+		return errProtocol
 	}
 	_, err := h.decoder.Write(fragment)
 	if h.open = !f.has(http2.FlagHeadersEndHeaders); err == nil && !h.open {

@@ -1,6 +1,7 @@
 package muxport
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -16,9 +17,10 @@ import (
 // may be of the other kind; see Port.OverHTTP and mixedConn.
 //
 // gRPC clients send no request before the server's SETTINGS, and may stay idle for long. Until the
-// first request, the port therefore acts as the server: it exchanges SETTINGS and answers pings.
-// The chosen server then reads all other frames, and sends SETTINGS of its own. Each side would get
-// an acknowledgement that it does not expect, which is a protocol error, so those are dropped.
+// first request, the port therefore acts as the server: it exchanges SETTINGS, answers pings and
+// rejects invalid frames. The chosen server then reads all frames but the pings, and sends SETTINGS
+// of its own. Each side would get acknowledgements that it does not expect, which is a protocol
+// error, so those are dropped. That requires one for each SETTINGS frame; see httpConn.
 
 const (
 	// maxHeaderBytes limits a header block, and what a client may send before its first request.
@@ -32,6 +34,8 @@ const (
 	// section 2.1), so a server that sends it later needs it there. No server here promises to
 	// follow those priorities.
 	noRFC7540Priorities http2.SettingID = 0x9
+
+	errProtocol = http2.ConnectionError(http2.ErrCodeProtocol)
 )
 
 // isGRPC reports whether a content type is gRPC's, and not for example gRPC-Web's.
@@ -45,6 +49,7 @@ type http2Conn struct {
 	net.Conn
 	grpc    bool   // the first request is a gRPC call
 	unread  []byte // received and filtered
+	credit  int64  // the sum of the client's WINDOW_UPDATE frames in unread
 	in, out ackFilter
 }
 
@@ -69,7 +74,7 @@ func (p *Port) sniffHTTP2(ctx context.Context, conn net.Conn) (*http2Conn, error
 		_, err = io.ReadFull(conn, c.unread)
 	}
 	if err == nil && string(c.unread) != preface {
-		err = http2.ConnectionError(http2.ErrCodeProtocol)
+		err = errProtocol
 	}
 	if err == nil {
 		_ = conn.SetDeadline(time.Time{})
@@ -90,25 +95,23 @@ func (p *Port) sniffHTTP2(ctx context.Context, conn net.Conn) (*http2Conn, error
 }
 
 // awaitRequest adds frames to c.unread until a request's headers are complete. The chosen server
-// rejects those that are malformed.
+// judges the request itself.
 func (c *http2Conn) awaitRequest(out *http2.Framer) error {
 	for request := newHeaderBlock(); len(c.unread) <= maxHeaderBytes; {
 		f, err := readFrame(c.Conn, nil)
 		switch {
 		case err != nil:
+		case c.out.drop == 0 && (f.kind() != http2.FrameSettings || f.has(http2.FlagSettingsAck)):
+			err = errProtocol // the preface ends with SETTINGS
 		case request.open || f.hasHeaders():
 			err = request.add(f)
-		case f.kind() == http2.FrameSettings && !f.has(http2.FlagSettingsAck):
-			c.out.drop++ // the server applies them before it reads any request
-			err = out.WriteSettingsAck()
-		case f.kind() == http2.FramePing && f.length() == 8 && f.stream() == 0:
-			if !f.has(http2.FlagPingAck) {
-				err = out.WritePing(true, [8]byte(f.payload()))
-			}
-			f = nil
+		default:
+			err = c.answer(f, out)
 		}
 		if err != nil {
 			return err
+		} else if f.kind() == http2.FramePing {
+			continue
 		}
 		if c.unread = append(c.unread, c.in.filter(f)...); request.size > 0 && !request.open {
 			c.grpc = request.isGRPC()
@@ -116,6 +119,44 @@ func (c *http2Conn) awaitRequest(out *http2.Framer) error {
 		}
 	}
 	return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
+}
+
+// answer handles a frame that precedes the first request. Every stream is still idle, so there is
+// none to reset, and all errors are connection errors.
+func (c *http2Conn) answer(f frame, out *http2.Framer) error {
+	parsed, err := http2.NewFramer(nil, bytes.NewReader(f)).ReadFrame()
+	if _, ok := errors.AsType[http2.ConnectionError](err); ok {
+		return err
+	} else if err != nil {
+		return errProtocol
+	}
+	switch f := parsed.(type) {
+	case *http2.SettingsFrame:
+		if err := f.ForeachSetting(http2.Setting.Valid); err != nil || f.IsAck() {
+			return err
+		}
+		c.out.drop++ // the server applies them before it reads any request
+		return out.WriteSettingsAck()
+	case *http2.PingFrame:
+		if !f.IsAck() {
+			return out.WritePing(true, f.Data)
+		}
+	case *http2.WindowUpdateFrame:
+		if f.StreamID != 0 {
+			return errProtocol
+		} else if c.credit += int64(f.Increment); defaultWindow+c.credit > maxWindow {
+			return http2.ConnectionError(http2.ErrCodeFlowControl)
+		}
+	case *http2.PriorityFrame:
+		if f.StreamDep == f.StreamID {
+			return errProtocol
+		}
+	case *http2.DataFrame, *http2.PushPromiseFrame:
+		return errProtocol
+	case *http2.RSTStreamFrame:
+		// gRPC ignores it, so a client may cancel a call whose headers it has not sent yet.
+	}
+	return nil
 }
 
 func (c *http2Conn) Read(b []byte) (int, error) {

@@ -195,7 +195,11 @@ func (m *mixedConn) routeHeaders() error {
 	} else if m.serverOf(h.stream) == m.grpc && !h.isGRPC() {
 		return nil // trailers that came after the response
 	}
-	return m.serverOf(h.stream).deliver(frames)
+	to := m.serverOf(h.stream)
+	if to == m.http {
+		frames = append(frames, h.resetIfMalformed()...)
+	}
+	return to.deliver(frames)
 }
 
 func (m *mixedConn) routeFrame(f frame) error {

@@ -153,7 +153,7 @@ func (p *Port) newHTTP2(connWindow, streamWindow int) *http.Server {
 	s.IdleTimeout, s.Protocols = 0, new(http.Protocols)
 	s.Protocols.SetUnencryptedHTTP2(true)
 	s.HTTP2 = &http.HTTP2Config{
-		MaxConcurrentStreams:          p.MaxStreams,
+		MaxConcurrentStreams: p.MaxStreams, MaxReadFrameSize: defaultFrameBytes,
 		MaxReceiveBufferPerConnection: connWindow, MaxReceiveBufferPerStream: streamWindow,
 	}
 	return s

@@ -367,12 +367,12 @@ func connectRaw(conn net.Conn, out io.Writer) *rawClient {
 	return c
 }
 
-func (c *rawClient) request(stream uint32, contentType string, body []byte) {
+func (c *rawClient) request(stream uint32, contentType string, body []byte, more ...[2]string) {
 	c.block.Reset()
-	for _, f := range [][2]string{
+	for _, f := range append([][2]string{
 		{":method", "POST"}, {":scheme", "http"}, {":authority", "node"}, {":path", "/a/b"},
 		{"content-type", contentType},
-	} {
+	}, more...) {
 		_ = c.encoder.WriteField(hpack.HeaderField{Name: f[0], Value: f[1]})
 	}
 	_ = c.WriteHeaders(http2.HeadersFrameParam{
@@ -428,7 +428,7 @@ func TestTheLowestHeaderTableSizeIsConfirmedOnceItIsAcknowledged(t *testing.T) {
 	t.Parallel()
 	for _, plan := range []string{
 		"g h 0 4096 h g h", "g h 0 4096 g h g", "g 0 4096 h g", "0 4096 g h g", "g h 0,4096 h g",
-		"g h 100 h 4096 g 50 200 h g g", "g h 100 g 0 h 100 h g",
+		"g h 100 h 4096 g 50 200 h g g", "g h 100 g 0 h 100 h g", "h 0,4096 h", "200,100 4096 h",
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			s, stream, response := newSession(t), uint32(1), newHeaderBlock()
