@@ -30,17 +30,21 @@ type fakeNode struct {
 	*Service
 	awake   time.Duration
 	leaders uint32
+	version uint64
 	cutFrom ids.NodeID // calls from this node time out
 	// cluster, if set, is the response to cluster-wide status requests.
 	cluster *adminpb.StatusReply
 }
 
 func (f *fakeNode) Awake() time.Duration { return f.awake }
+func (f *fakeNode) Ready() bool          { return true }
 
 func (f *fakeNode) LocalStatus(bool) *adminpb.StatusReply {
 	self := statusOf(3).Nodes[f.self-1]
 	self.AwakeSeconds, self.Leaders = f.awake.Seconds(), f.leaders
-	return &adminpb.StatusReply{AnsweredBy: uint64(f.self), Nodes: []*adminpb.NodeStatus{self}}
+	return &adminpb.StatusReply{
+		AnsweredBy: uint64(f.self), Nodes: []*adminpb.NodeStatus{self}, ClusterVersion: f.version,
+	}
 }
 
 // fakeConn carries Status calls from one node to another.
@@ -90,6 +94,20 @@ func withFakeCluster(t *testing.T, test func(t *testing.T, n1, n2, n3 *fakeNode)
 			})
 		}
 		test(t, nodes[1], nodes[2], nodes[3])
+	})
+}
+
+// Tools choose features by the version, and advise to finalize an upgrade if it is too low.
+func TestAStatusHasTheClusterVersionWhileTheDriverStarts(t *testing.T) {
+	withFakeCluster(t, func(t *testing.T, n1, n2, _ *fakeNode) {
+		n1.version, n1.cfg.Router.SystemLeader = 7, func() ids.NodeID { return 2 }
+		for drivers, want := range map[uint64]uint64{0: 7, 8: 8} {
+			n2.cluster = &adminpb.StatusReply{ClusterVersion: drivers}
+			reply, err := n1.Status(t.Context(), &adminpb.StatusRequest{})
+			if err != nil || reply.GetClusterVersion() != want {
+				t.Errorf("with a driver at %d: got %v, %v", drivers, reply, err)
+			}
+		}
 	})
 }
 

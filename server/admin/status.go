@@ -49,6 +49,10 @@ func (a *Service) Status(
 		}
 	}
 	reply.AnsweredBy, reply.Ready = uint64(a.self), a.cfg.Node.Ready()
+	if reply.GetClusterVersion() == 0 {
+		// The driver has not read it yet. Tools would take that for an upgrade that is not finalized.
+		reply.ClusterVersion = a.cfg.Node.LocalStatus(false).GetClusterVersion()
+	}
 	addDivergenceProblems(reply)
 	a.explainDamaged(reply)
 	return reply, nil
