@@ -508,6 +508,10 @@ func (e *explainer) blocker(l *byteBalancer, from, to diskNode) string {
 	switch l.obstacle(e.r, from, to) {
 	case tooLarge:
 		return fmt.Sprintf("but it is so large that %v would then hold more", to.n.id)
+	case negligible:
+		return "but so small a difference is not worth a move"
+	case tooSmall:
+		return "but it is too small to reduce the difference"
 	case targetBusy:
 		if e.c.now < to.n.sched.shunUntil || e.c.distrusts(to.n) {
 			return fmt.Sprintf("but replicas recently failed on %v, so it receives no new ones for now", to.n.id)

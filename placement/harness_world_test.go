@@ -479,7 +479,11 @@ func (w *world) merge(left *simRange, o *metapb.Order) {
 		NextReplicaId: left.desc.NextReplicaId, Replicas: left.desc.Replicas,
 		StickyUntil: left.desc.StickyUntil}
 	left.bytes += right.bytes
-	delete(w.ranges, ids.RangeID(right.desc.GetRangeId()))
+	id := ids.RangeID(right.desc.GetRangeId())
+	delete(w.ranges, id)
+	for _, p := range right.desc.GetReplicas() { // a real merge waits until each has the freeze
+		delete(w.node(ids.NodeID(p.GetNodeId())).marks, id)
+	}
 	w.markDirty(left)
 }
 

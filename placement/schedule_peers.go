@@ -242,7 +242,7 @@ func (l *byteBalancer) evenByShift(h diskNode) (best shift, pair replicaMove) {
 			if m.r != nil {
 				seen = append(seen, r.home)
 				if gain(m) > highest {
-					best, highest = m, gain(m)
+					best, highest, pair.r = m, gain(m), r
 				}
 			}
 		})

@@ -70,6 +70,62 @@ func TestSkewedSizesAreEvenedOutByFewMoves(t *testing.T) {
 	}
 }
 
+// In a balanced cluster, some ranges grow that are all on the first three nodes.
+func TestReplicasMoveOnlyIfThatEvensOutASignificantDifference(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		nodes, ranges, grown int
+		before, after        int64
+		moves                bool
+	}{
+		"a few megabytes in one range":   {4, 200, 1, 40, 6 * mib, false},
+		"a few megabytes in many":        {4, 200, 12, 40, mib, false},
+		"a full range among empty ones":  {4, 200, 1, 40, 60 * mib, false},
+		"a full range among small ones":  {6, 300, 1, 50 << 10, 60 * mib, false},
+		"a full range among thousands":   {4, 4000, 1, 8 << 10, 40 * mib, false},
+		"a full range, with few peers":   {30, 900, 1, 40, 60 * mib, false},
+		"several ranges":                 {4, 200, 12, 40, 8 * mib, true},
+		"many small ranges":              {4, 2000, 500, 40, 200 << 10, true},
+		"several ranges, with few peers": {30, 900, 30, 40, 60 * mib, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l := newLab(t, 1, c.nodes)
+			l.addMany(c.ranges, c.nodes, sized(c.before))
+			l.expectStable(time.Minute)
+			for i := range c.grown {
+				r := l.ranges[i*c.nodes]
+				r.load.bytes = c.after
+				l.report(r)
+			}
+			if c.moves {
+				l.run(10 * time.Minute)
+				l.within("weight", 0.10, float64(c.after), (*node).weight)
+				if useful := int(l.moved / c.after); l.moves > 2*useful {
+					t.Errorf("%d moves, of which %d moved data", l.moves, useful)
+				}
+			}
+			l.expectStable(5 * time.Minute)
+		})
+	}
+}
+
+// The bytes stay uneven, because one range has nearly all of them.
+func TestANewNodeGetsItsShareOfEmptyRangesBesideALargeOne(t *testing.T) {
+	t.Parallel()
+	for _, bytes := range []int64{6 * mib, 60 * mib} {
+		l := newLab(t, 1, 4)
+		l.addMany(200, 4, sized(40))
+		l.ranges[0].load.bytes = bytes
+		l.report(l.ranges[0])
+		l.join(nil)
+		l.run(15 * time.Minute)
+		l.within("leaders", 0.10, 0, leadsOf)
+		l.within("replicas", 0.30, 0, replicasOf)
+		l.expectStable(10 * time.Minute)
+	}
+}
+
 func TestNodesWithLargerDisksHoldMore(t *testing.T) {
 	t.Parallel()
 	l := newLab(t, 2, 5)
