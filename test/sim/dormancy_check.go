@@ -14,6 +14,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	clusterversion "github.com/flotilla-kv/flotilla/internal/version"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -66,6 +67,14 @@ func (z *dormancy) checkMark(n *node, r *store.ReplicaState) {
 	}
 	id := rangeOf(r.Descriptor)
 	stored, held := dormant.Mark(n.record(id, keys.RangeMark)), n.table.MarkOf(id)
+	// The truncated state begins with the index.
+	truncated, _ := binary.Uvarint(n.record(id, keys.RangeTruncated))
+	if truncated < r.Applied.Index && !n.store.Identity().Allows(clusterversion.DormantLogs) {
+		if stored != "" {
+			z.sim.fail("%s has stored a mark of %s beside log entries before the upgrade", n, id)
+		}
+		stored = held // see multiraft/sleep_log.go
+	}
 	if held != "" && held != stored {
 		z.sim.fail("%s has a mark of %s in memory that is not on its disk", n, id)
 	}
