@@ -50,7 +50,7 @@ func (a *Service) Status(
 	}
 	reply.AnsweredBy, reply.Ready = uint64(a.self), a.cfg.Node.Ready()
 	if reply.GetClusterVersion() == 0 {
-		// The driver has not read it yet. Tools would take that for an upgrade that is not finalized.
+		// The driver has not read it yet. Tools would take that for an unfinalized upgrade.
 		reply.ClusterVersion = a.cfg.Node.LocalStatus(false).GetClusterVersion()
 	}
 	addDivergenceProblems(reply)
