@@ -148,6 +148,14 @@ func (s *worker) nominate(g *Group) {
 	}
 }
 
+// Nominate queues an election like GroupConfig.Campaign, unless the group knows a leader or is
+// campaigning. It must run on the group's worker.
+func (g *Group) Nominate() {
+	if g.live() && g.status.Leader == 0 && !g.electing {
+		g.worker.nominate(g)
+	}
+}
+
 // PrioritizeElection signals that a client is waiting for this group to elect a leader, so the
 // group campaigns ahead of those without waiting clients. After a node failure, that can make it
 // the first of ten thousand elections instead of the last. It is safe for concurrent use, and

@@ -26,7 +26,8 @@ import (
 //
 // Checkers and schedulers plan for a dormant range as for any other. Its leader field names the
 // node that gets the commands, and a command wakes the range there. The range is not among that
-// node's leaders, so neither a drain nor leader balancing wakes anything.
+// node's leaders, so neither a drain nor leader balancing wakes anything. Instead every node gets
+// the leader policy, which it follows when it wakes a range.
 
 const (
 	// maxWakes limits the ranges that one reply wakes.
@@ -64,6 +65,7 @@ type nodeMarks struct {
 	repeats  []repeatedWake                 // those that have been named before, oldest first
 	waking   btree.Map[uint64, *replicaSet] // the sets that it must wake, by ID
 	reported *metapb.Dormancy
+	slowAt   time.Duration // when it may get further wakes, although it has no room
 }
 
 // wanted reports whether the node must list all its marks.
@@ -372,6 +374,20 @@ func (c *cluster) wakerOf(r *rangeState) ids.NodeID {
 	}).id
 }
 
+// leaderPolicy returns what followRules enforces, for the node that has sent a report.
+func (c *cluster) leaderPolicy(r *metapb.NodeReport) *metapb.LeaderPolicy {
+	p := &metapb.LeaderPolicy{}
+	for _, id := range c.order {
+		if n := c.nodes[id]; !n.gone() && (n.sheds() || n.unfit || n.readOnly) {
+			p.UnfitNodes = append(p.UnfitNodes, uint64(id))
+		}
+	}
+	if r.RulesVersion != nil && r.GetRulesVersion() != c.ruleSet.Version() {
+		p.Rules = c.ruleSet.Proto()
+	}
+	return p
+}
+
 // canWake reports whether a dormant range's last leader can carry out a command.
 func (c *cluster) canWake(r *rangeState) bool {
 	n := c.nodes[r.leader]
@@ -396,8 +412,8 @@ func (c *cluster) reassign(r *rangeState) bool {
 // obsoleteWakes returns the obsolete replicas that n must wake now. Nothing acknowledges a wake, so
 // each is sent wakeRepeats times. If all those replies are lost, the replica stays until a snapshot
 // needs its keys, or until the node next lists its marks.
-func (c *cluster) obsoleteWakes(n *node) (list []uint64) {
-	for m := &n.marks; len(list) < maxWakes; {
+func (c *cluster) obsoleteWakes(n *node, limit int) (list []uint64) {
+	for m := &n.marks; len(list) < limit; {
 		var w repeatedWake
 		switch {
 		case len(m.repeats) > 0 && m.repeats[0].due <= c.now:
@@ -427,10 +443,14 @@ func withoutFirst[T any](queue []T) []T {
 
 // wakes returns the ranges that n must wake. A lost reply only delays them.
 func (c *cluster) wakes(n *node) (list []uint64) {
+	limit := maxWakes
 	if z := n.marks.reported; z != nil && !dormant.HasRoom(int(z.GetLoaded()), int(z.GetLimit())) {
-		return nil
+		if c.now < n.marks.slowAt {
+			return nil
+		}
+		limit, n.marks.slowAt = dormant.SlowLoads, c.now+time.Second
 	}
-	list = c.obsoleteWakes(n)
+	list = c.obsoleteWakes(n, limit)
 	n.marks.waking.Scan(func(_ uint64, s *replicaSet) bool {
 		if c.now < s.wakeAt {
 			return true
@@ -438,14 +458,14 @@ func (c *cluster) wakes(n *node) (list []uint64) {
 		from := s.wakeFrom
 		s.wakeAt, s.wakeFrom = c.now+wakeAgainAfter, member{since: never}
 		s.ranges.Ascend(from, func(m member) bool {
-			if len(list) == maxWakes {
+			if len(list) == limit {
 				s.wakeAt, s.wakeFrom = never, m
 				return false
 			}
 			list = append(list, uint64(m.id))
 			return true
 		})
-		return len(list) < maxWakes
+		return len(list) < limit
 	})
 	return list
 }

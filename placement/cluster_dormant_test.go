@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -165,6 +166,12 @@ func TestDrainsAndLeaderBalancingWakeNothing(t *testing.T) {
 	w.staysAsleep(time.Minute)
 	if p, next := w.progress(2), w.node(1).d.Range(5).GetLeaderNode(); p.GetLeadersLeft() > 0 || next == 2 {
 		t.Fatalf("the next request goes to n%d: %v", next, p)
+	}
+	c := w.node(1).d.cluster
+	c.nodes[3].unfit = true
+	policy := c.leaderPolicy(&metapb.NodeReport{RulesVersion: new(c.ruleSet.Version())})
+	if !slices.Equal(policy.GetUnfitNodes(), []uint64{2, 3}) || policy.GetRules() != nil {
+		t.Errorf("a node with the current rules gets the policy %v", policy)
 	}
 }
 
@@ -389,9 +396,18 @@ func TestWakesArePacedAndRepeated(t *testing.T) {
 		return slices.Sorted(slices.Values(all))
 	}
 	full := &metapb.Dormancy{Loaded: 1 << 20, Limit: 10}
-	if woken := collect(full); len(woken) > 0 {
-		t.Fatalf("nodes far above their limit must wake %d ranges", len(woken))
+	var slowly []uint64
+	for len(slowly) < ranges {
+		woken := collect(full)
+		if len(woken) == 0 || len(woken) > len(dc.heartbeats)*dormant.SlowLoads {
+			t.Fatalf("in one second, nodes far above their limit must wake %d ranges", len(woken))
+		}
+		slowly, dc.now = append(slowly, woken...), dc.now+time.Second
 	}
+	if slices.Sort(slowly); len(slices.Compact(slowly)) != ranges {
+		t.Fatal("nodes far above their limit wake only some ranges")
+	}
+	dc.now += wakeAgainAfter
 	for range 2 {
 		if woken := collect(nil); len(woken) != ranges || len(slices.Compact(woken)) != ranges {
 			t.Fatalf("a pass has %d wakes for %d ranges", len(woken), ranges)

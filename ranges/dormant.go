@@ -20,13 +20,14 @@ import (
 // effect. multiraft/sleep.go has the argument for Raft and leases, and package dormant that for
 // reads. These files have the rest:
 //
-//	dormant.go         loading, and the requests that wait for the election
-//	dormant_unload.go  which ranges may sleep, and why nothing is lost
-//	dormant_limit.go   which ranges do sleep
-//	dormant_due.go     garbage collection and expiry
-//	dormant_read.go    reads that load nothing
-//	dormant_watch.go   watches that load nothing
-//	dormant_report.go  descriptions that load nothing
+//	dormant.go           loading, and the requests that wait for the election
+//	dormant_campaign.go  which voter campaigns
+//	dormant_unload.go    which ranges may sleep, and why nothing is lost
+//	dormant_limit.go     which ranges do sleep
+//	dormant_due.go       garbage collection, expiry and splits
+//	dormant_read.go      reads that load nothing
+//	dormant_watch.go     watches that load nothing
+//	dormant_report.go    descriptions that load nothing
 //
 // A range has either a Replica in the table or a mark, and Table.mu makes the exchange atomic.
 // Table.replica and Table.find load a dormant replica, so that a caller that knows nothing of marks
@@ -51,7 +52,7 @@ const maxElectionTime = 10 * time.Second
 // replicas per maintenance step for requests. That is not zero, because the cause may last.
 const (
 	minOverflow    = 4096
-	throttledLoads = 64
+	throttledLoads = dormant.SlowLoads
 )
 
 // dormancy is a node's state for dormant replicas.
@@ -83,6 +84,8 @@ type waking struct {
 type sleeper struct {
 	usedAt atomic.Uint32 // dormancy.step
 	gcDue  atomic.Int64  // when its oldest garbage can be collected, in Unix milliseconds, or 0
+	// sleptAt is the wall time of the mark from which it was loaded, or 0. It is immutable.
+	sleptAt int64
 	// mark is set in a view: a stand-in for a dormant replica, which has no group and serves one
 	// read. It is immutable.
 	mark *dormant.Entry
@@ -99,6 +102,7 @@ func (t *Table) openMarks() {
 	t.dormancy.marks = dormant.NewSet(dormant.Config{
 		Self: t.cfg.Node, Incarnation: t.cfg.Store.Identity().Record().Incarnation,
 		Clock: t.cfg.Clock, Compare: t.cfg.CompareMarks,
+		GCDelay: gcDelay(t.cfg.GCWindow), RangeSize: t.cfg.RangeSize,
 		Live: func(n ids.NodeID) bool { return t.host.IsLive(n) },
 		// Without support, nodes that share only dormant ranges would take each other for dead.
 		Want: func(n ids.NodeID, delta int) { t.host.WantSupport(n, delta) },
@@ -187,7 +191,8 @@ func (t *Table) loadMark(e *dormant.Entry, campaign bool) error {
 	r := t.fromStore(h.Range, rs)
 	r.sleeper.waking.Store(true)
 	r.sleeper.electing.Store(true)
-	r.sleeper.gcDue.Store(h.GCDue)
+	r.sleeper.gcDue.Store(h.GCDueWith(gcDelay(r.gcWindow(r.state.Load()))))
+	r.sleeper.sleptAt = h.Newest.Wall()
 	config := r.groupConfig(campaign)
 	config.Dormant = true
 
@@ -229,14 +234,16 @@ func (t *Table) LoadDormant(id ids.RangeID, appended ids.Term) bool {
 	return true
 }
 
-// Wake makes dormant ranges hold an election, for the placement driver. It skips those that would
-// take the node far beyond its limit, and returns them.
+// Wake makes dormant ranges hold an election, for the placement driver, which slows down for a node
+// without room. It skips those that would start too many elections, and returns them.
 func (t *Table) Wake(ranges []uint64) (skipped []uint64) {
 	for i, id := range ranges {
-		if !t.hasRoomToWake() {
+		if !t.mayWakeInBackground() {
 			return ranges[i:]
 		}
-		t.replica(ids.RangeID(id))
+		if e := t.dormancy.marks.Get(ids.RangeID(id)); e != nil {
+			t.wake(e)
+		}
 	}
 	return nil
 }
@@ -250,11 +257,10 @@ func (t *Table) loadForRequest(e *dormant.Entry) (*Replica, *kv.Response) {
 	if t.spareElections() <= 0 {
 		return nil, overLimit("too many dormant ranges on this node are electing a leader")
 	}
-	if limit := t.maxLoaded(); t.loadedCount()-limit > max(limit/2, minOverflow) &&
-		t.dormancy.throttled.Add(1) > throttledLoads {
+	if t.overflow() > 1 && t.dormancy.throttled.Add(1) > throttledLoads {
 		return nil, overLimit("this node has far more replicas in memory than --max-loaded-replicas")
 	}
-	r := t.replica(e.Mark.Header().Range)
+	r := t.wake(e)
 	if r == nil {
 		return nil, unavailable("cannot load the range on this node")
 	}
@@ -266,8 +272,14 @@ func (t *Table) spareElections() int {
 	return roundtrip.Widen(maxWaking, t.cfg.RoundTrip()) - int(t.dormancy.electing.Load())
 }
 
-// hasRoomToWake reports whether the node may load a replica for which no client waits.
-func (t *Table) hasRoomToWake() bool { return t.isNearLimit() && t.spareElections() > maxWaking/2 }
+// mayWakeInBackground reports whether an election may start for which no client waits.
+func (t *Table) mayWakeInBackground() bool { return t.spareElections() > maxWaking/2 }
+
+// overflow returns by how much the node exceeds its limit. Above 1, requests are throttled.
+func (t *Table) overflow() float64 {
+	limit := t.maxLoaded()
+	return float64(t.loadedCount()-limit) / float64(max(limit/2, minOverflow))
+}
 
 // awaitLeader holds f back if the replica has just been loaded, and runs it through Config.Execute
 // once a leader is ready or known, or after electionWait. It returns false if it does not hold f.

@@ -15,13 +15,22 @@ import (
 // waited for a GC window like any other, it would be asleep again by then.
 //
 // A range with estimated statistics is due like one with garbage, and is recounted then.
+//
+// Flags change only at a restart, and marks outlive that. Package dormant therefore applies this
+// node's GC window and range size to them. After a change to a longer window, a range is loaded
+// once too early, and sleeps again with a later due time.
 
 const (
 	// expiryLead is how early a range is loaded for an expiry: a maintenance step and an election.
 	expiryLead = 2 * time.Second
-	// minExpirySleep keeps a range loaded if its next expiry is closer than this.
+	// minExpirySleep keeps a range loaded if its next expiry is closer than this. Such a range is
+	// in use, and each new leader would read all of it to rebuild its expiryIndex.
 	minExpirySleep = time.Minute
-	// A step loads due ranges of about sparseBytes, of which each counts as at least minDueBytes.
+	// From this Table.overflow on, such a range sleeps anyway, or a large table with a TTL would
+	// fill the memory. Its deletions then wait for their turn in wakeDue. Reads do not need them.
+	expiryOverflow = 0.5
+	// For each kind of work, a step loads due ranges of about sparseBytes, of which each counts as
+	// at least minDueBytes.
 	minDueBytes = 32 << 10
 	// earlyScanEvery is how often a node that needs space looks for marks with garbage.
 	earlyScanEvery = 15 * time.Second
@@ -40,6 +49,9 @@ func (r *Replica) dueTimes(s *state) (due multiraft.Sleep, ok bool) {
 	wall := cfg.Physical.Wall()
 	if s.mayExpire() {
 		x, soon := r.maint.expiry, min(minExpirySleep, cfg.GCWindow)+expiryLead
+		if r.table.overflow() > expiryOverflow {
+			soon = time.Millisecond
+		}
 		if x == nil || x.sweeping || x.next != 0 && x.next-wall < soon.Milliseconds() {
 			return due, false
 		}
@@ -51,7 +63,14 @@ func (r *Replica) dueTimes(s *state) (due multiraft.Sleep, ok bool) {
 	if r.collectIfDue(s); r.maint.gcEligible {
 		return due, false
 	}
-	due.GCDue = wall + gcDelay(r.gcWindow(s))
+	delay := gcDelay(r.gcWindow(s))
+	due.GCDue = wall + delay
+	// A loaded leader collects so much garbage as soon as it can. If the last pass came too early
+	// for some of it, that must not wait for another whole window.
+	all := r.sleeper.sleptAt + delay
+	if all > wall && s.data.Stats.GarbageBytes >= r.table.gcTrigger {
+		due.GCDue = all
+	}
 	if earlier := r.sleeper.gcDue.Load(); earlier != 0 {
 		due.GCDue = min(due.GCDue, earlier)
 	}
@@ -77,38 +96,84 @@ type earlyGC struct {
 	scanAt time.Duration
 }
 
-// wakeDue loads the ranges that are due, within the budget of one step.
+// dueBudget limits the loads of one step for one kind of work. Each kind has its own, so that a
+// backlog of one cannot starve another.
+type dueBudget struct {
+	t     *Table
+	bytes int64
+	loads int
+}
+
+func (t *Table) newDueBudget() *dueBudget {
+	b := &dueBudget{t: t, bytes: sparseBytes * t.cfg.scanScale(), loads: dormant.SlowLoads}
+	if t.isNearLimit() {
+		b.loads = int(b.bytes / minDueBytes)
+	}
+	return b
+}
+
+// wake loads a range that is still dormant and can elect a leader. It returns false, and does
+// nothing, if the budget is spent.
+func (b *dueBudget) wake(e *dormant.Entry) bool {
+	if b.bytes <= 0 || b.loads <= 0 || !b.t.mayWakeInBackground() {
+		return false
+	}
+	if marks := b.t.dormancy.marks; marks.Has(e) && marks.MayElect(e) {
+		b.bytes -= max(e.Mark.Decode().Stats.GetLiveBytes(), minDueBytes)
+		b.loads--
+		b.t.wake(e)
+	}
+	return true
+}
+
+// wakeDue loads the ranges that are due. The kinds of work also share the elections, so they take
+// turns to go first.
 func (t *Table) wakeDue() {
-	marks, wall := t.dormancy.marks, t.cfg.Physical.Wall()
-	if marks.Len() == 0 {
+	if t.dormancy.marks.Len() == 0 {
 		return
 	}
-	budget := sparseBytes * t.cfg.scanScale()
-	limit := int(budget / minDueBytes)
-	wake := func(e *dormant.Entry, collect bool) bool {
-		if budget <= 0 || !t.hasRoomToWake() {
-			return false
-		}
-		if marks.Has(e) && marks.MayElect(e) {
-			c := e.Mark.Decode()
-			budget -= max(c.Stats.GetLiveBytes(), minDueBytes)
-			if r := t.replica(c.Range); r != nil && collect {
-				r.collectSoon()
-			}
-		}
-		return true
+	wall := t.cfg.Physical.Wall()
+	kinds := [...]func(*dueBudget, int64){t.wakeForExpiry, t.wakeForGC, t.wakeForSplit}
+	for i := range kinds {
+		kinds[(int(t.dormancy.step.Load())+i)%len(kinds)](t.newDueBudget(), wall)
 	}
-	for _, e := range marks.Due(dormant.DueExpiry, wall+expiryLead.Milliseconds(), limit) {
-		wake(e, false)
+}
+
+func (t *Table) wakeForExpiry(b *dueBudget, wall int64) {
+	by := wall + expiryLead.Milliseconds()
+	for _, e := range t.dormancy.marks.Due(dormant.DueExpiry, by, b.loads) {
+		b.wake(e)
 	}
-	early := &t.dormancy.early
+}
+
+func (t *Table) wakeForSplit(b *dueBudget, wall int64) {
+	for _, e := range t.dormancy.marks.Due(dormant.DueSplit, wall, b.loads) {
+		b.wake(e)
+	}
+}
+
+func (t *Table) wakeForGC(b *dueBudget, wall int64) {
+	marks, early := t.dormancy.marks, &t.dormancy.early
 	t.findEarlyGC()
-	for len(early.list) > 0 && isRipe(early.list[0], wall) && wake(early.list[0], true) {
+	for len(early.list) > 0 && isRipe(early.list[0], wall) && b.wake(early.list[0]) {
 		early.list[0], early.list = nil, early.list[1:]
 	}
-	for _, e := range marks.Due(dormant.DueGC, min(wall, t.heldAfter()), limit) {
-		wake(e, false)
+	for _, e := range marks.Due(dormant.DueGC, min(wall, t.heldAfter()), b.loads) {
+		if t.isHeldByScan(e) {
+			marks.PostponeGC(e, wall+min(t.cfg.GCWindow/gcSteps, fullGCWindow).Milliseconds())
+		} else if !b.wake(e) {
+			return
+		}
 	}
+}
+
+// isHeldByScan reports whether a scan needs even the oldest garbage of a mark, or may need it,
+// shortly after a restart. A leader would collect nothing, and then sleep for another GC window.
+func (t *Table) isHeldByScan(e *dormant.Entry) bool {
+	c := e.Mark.Decode()
+	view, s := &Replica{table: t}, stateOfMark(c)
+	hold, delay := view.protected(s), gcDelay(view.gcWindow(s))
+	return hold != 0 && hold.Wall()+delay <= c.GCDueWith(delay) && !view.diskNearlyFull(s)
 }
 
 // heldAfter returns the due time after which a backup that is behind holds all garbage.
@@ -117,16 +182,6 @@ func (t *Table) heldAfter() int64 {
 		return hold.Wall() + gcDelay(t.cfg.GCWindow)
 	}
 	return math.MaxInt64
-}
-
-// collectSoon makes a replica that has been loaded collect its garbage as soon as it leads.
-func (r *Replica) collectSoon() {
-	r.sleeper.gcDue.Store(1)
-	r.onWorker(func() {
-		if s := r.state.Load(); s.leads() {
-			r.collectIfDue(s)
-		}
-	})
 }
 
 // isRipe reports whether all of a mark's garbage is older than the short GC window.
@@ -146,10 +201,11 @@ func (t *Table) findEarlyGC() {
 	all, view := t.dormancy.marks.Due(dormant.DueGC, math.MaxInt64, -1), &Replica{table: t}
 	early.list = slices.DeleteFunc(all, func(e *dormant.Entry) bool {
 		h := e.Mark.Header()
-		if h.GCDue > h.Newest.Wall()+2*gcDelay(fullGCWindow) {
+		due := h.GCDueWith(gcDelay(t.cfg.GCWindow))
+		if due > h.Newest.Wall()+2*gcDelay(fullGCWindow) {
 			return !view.needsSpace(stateOfMark(e.Mark.Decode()))
 		}
 		// Its due time is early already. A backup may postpone that, but not on a full disk.
-		return h.GCDue <= heldAfter || !view.diskNearlyFull(stateOfMark(e.Mark.Decode()))
+		return due <= heldAfter || !view.diskNearlyFull(stateOfMark(e.Mark.Decode()))
 	})
 }

@@ -34,13 +34,17 @@ func (t *Table) MarkOf(id ids.RangeID) dormant.Mark {
 // wakerOf returns the node that should get the next request for a dormant range, or 0 if the range
 // has too few live voters.
 func (t *Table) wakerOf(e *dormant.Entry) ids.NodeID {
-	switch last := e.Mark.Header().Leader; {
-	case !t.dormancy.marks.MayElect(e):
+	if !t.dormancy.marks.MayElect(e) {
 		return 0
-	case last != t.cfg.Node && t.host.IsLive(last):
-		return last
 	}
-	return t.cfg.Node
+	waker := e.Mark.Header().Leader
+	if waker != t.cfg.Node && !t.host.IsLive(waker) {
+		waker = t.cfg.Node
+	}
+	if better := t.betterLeaders(e.Mark, waker); len(better) > 0 {
+		return better[0]
+	}
+	return waker
 }
 
 // readStored reads a dormant replica into a Replica that is in no table and has no group.

@@ -32,13 +32,21 @@ const (
 func (n *node) compareMarks(
 	to ids.NodeID, r *metapb.CompareMarksRequest, done func(*metapb.CompareMarksReply, error),
 ) {
-	//lint:allow bare-go it ends with its connection, and endComparisons waits for done
-	go func() {
+	n.callForMarks(func() func() {
 		reply, err := n.sendComparison(to, r)
+		return func() { done(reply, err) }
+	})
+}
+
+// callForMarks runs a call to a peer in the background, and then the callback that it returns.
+func (n *node) callForMarks(call func() (then func())) {
+	//lint:allow bare-go it ends with its connection, and endComparisons waits for the callback
+	go func() {
+		then := call()
 		n.comparing.RLock()
 		defer n.comparing.RUnlock()
 		if !n.comparisonsEnded {
-			done(reply, err)
+			then()
 		}
 	}()
 }
@@ -58,7 +66,7 @@ func (n *node) sendComparison(
 	return adminpb.NewMarksClient(conn).Compare(ctx, r)
 }
 
-// endComparisons waits for the running callbacks of compareMarks, and drops later ones. They may
+// endComparisons waits for the running callbacks of callForMarks, and drops later ones. They may
 // read the store, which is about to close.
 func (n *node) endComparisons() {
 	n.comparing.Lock()

@@ -13,12 +13,13 @@ type DueKind uint8
 const (
 	DueGC DueKind = iota
 	DueExpiry
+	DueSplit // it is due at once
 	dueKinds
 )
 
-// backupMillis staggers the voters, so that they do not all campaign when a range comes due. The
-// last leader goes first.
-const backupMillis = 5000
+// These delays stagger the voters, so that they do not all campaign when a range comes due. The
+// last leader goes first. Watchers wait for an expiry, even if that node is down.
+const backupMillis, expiryBackupMillis = 5000, 1000
 
 type dueEntry struct {
 	at    int64
@@ -31,14 +32,35 @@ func dueOrder(a, b dueEntry) bool {
 
 // eachDue calls f with each position that an entry has in the trees of due times.
 func (s *Set) eachDue(e *Entry, h Header, f func(*btree.BTreeG[dueEntry], dueEntry)) {
-	var delay int64
+	var rank int64
 	if h.Leader != s.cfg.Self {
-		delay = backupMillis * s.rank(e.voters, h.Leader)
+		rank = s.rank(e.voters, h.Leader)
 	}
-	for kind, at := range [dueKinds]int64{DueGC: h.GCDue, DueExpiry: h.ExpiryDue} {
-		if at != 0 {
-			f(s.due[kind], dueEntry{at + delay, e})
-		}
+	if at := max(h.GCDueWith(s.cfg.GCDelay), s.postponed[e]); at != 0 {
+		f(s.due[DueGC], dueEntry{at + rank*backupMillis, e})
+	}
+	if h.ExpiryDue != 0 {
+		f(s.due[DueExpiry], dueEntry{h.ExpiryDue + rank*expiryBackupMillis, e})
+	}
+}
+
+// GCDueWith returns when the range must collect garbage, or 0, if that is now possible so many
+// milliseconds after a write. The GC window may have become shorter since the range slept.
+func (h Header) GCDueWith(delay int64) int64 {
+	if delay == 0 {
+		return h.GCDue
+	}
+	return min(h.GCDue, h.Newest.Wall()+delay)
+}
+
+// PostponeGC makes an entry's garbage due at a later wall time.
+func (s *Set) PostponeGC(e *Entry, until int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if h := e.Mark.Header(); e.voters != nil {
+		s.eachDue(e, h, func(tree *btree.BTreeG[dueEntry], d dueEntry) { tree.Delete(d) })
+		s.postponed[e] = until
+		s.eachDue(e, h, func(tree *btree.BTreeG[dueEntry], d dueEntry) { tree.Set(d) })
 	}
 }
 

@@ -201,6 +201,24 @@ func (m Mark) Header() Header {
 	return r.header()
 }
 
+// Nodes returns the nodes of the voters.
+func (m Mark) Nodes() []ids.NodeID { return m.appendNodes(nil) }
+
+// size returns the bytes of all keys and values, without an allocation.
+func (m Mark) size() int64 {
+	r, stats := m.afterKeys(), metapb.RangeStats{}
+	r.header()
+	r.voters()
+	fields := statsFields(&stats)
+	for range numbersAfterVoters - len(fields) {
+		r.number()
+	}
+	for _, field := range fields {
+		*field = int64(r.number())
+	}
+	return stats.KeyBytes + stats.ValueBytes
+}
+
 // appendNodes appends the nodes of the voters, in the order of the descriptor.
 func (m Mark) appendNodes(nodes []ids.NodeID) []ids.NodeID {
 	r := m.afterKeys()

@@ -29,6 +29,9 @@ type Config struct {
 	// Want is called with 1 or -1 when this node begins or ceases to share a set of voters with
 	// another node.
 	Want func(n ids.NodeID, delta int)
+	// GCDelay is how many milliseconds after a write its garbage can be collected, and RangeSize
+	// the size above which a range is split. A mark may be older than either setting. 0 is none.
+	GCDelay, RangeSize int64
 }
 
 // Entry is a mark in a Set. A replica gets a new Entry each time that it is unloaded.
@@ -63,6 +66,8 @@ type Set struct {
 	byID    map[ids.RangeID]*Entry
 	voters  map[string]*voters
 	due     [dueKinds]*btree.BTreeG[dueEntry]
+	// postponed replaces the due time of some entries' garbage.
+	postponed map[*Entry]int64
 
 	peers     []*peer // in the order of their creation
 	lapses    uint32  // how often a peer's agreements have lapsed
@@ -75,6 +80,7 @@ func NewSet(cfg Config) *Set {
 	alone := btree.Options{NoLocks: true}
 	s := &Set{
 		cfg: cfg, byID: map[ids.RangeID]*Entry{}, voters: map[string]*voters{},
+		postponed: map[*Entry]int64{},
 		byStart: btree.NewBTreeGOptions(func(a, b *Entry) bool {
 			return a.Mark.Start() < b.Mark.Start()
 		}, alone),
@@ -96,7 +102,13 @@ func (s *Set) Fill(marks []Mark) (a, b ids.RangeID) {
 		if i > 0 && marks[i-1].End() > m.Start() {
 			return marks[i-1].Header().Range, m.Header().Range
 		}
-		s.byStart.Load(s.newEntry(m))
+		e := s.newEntry(m)
+		s.byStart.Load(e)
+		// A range sleeps only if its leader has nothing to split, so only a restart with a lower
+		// limit makes a split due. A range that has no split key is thus loaded only once.
+		if s.cfg.RangeSize != 0 && m.size() > s.cfg.RangeSize {
+			s.due[DueSplit].Load(dueEntry{entry: e})
+		}
 	}
 	return 0, 0
 }
@@ -152,6 +164,8 @@ func (s *Set) Remove(e *Entry) (notify func(), ok bool) {
 	s.byStart.Delete(e)
 	delete(s.byID, h.Range)
 	s.eachDue(e, h, func(tree *btree.BTreeG[dueEntry], d dueEntry) { tree.Delete(d) })
+	s.due[DueSplit].Delete(dueEntry{entry: e})
+	delete(s.postponed, e)
 	if v.marks--; v.marks == 0 {
 		delete(s.voters, v.key)
 		for _, p := range v.peers {
@@ -271,7 +285,11 @@ func (s *Set) mayElect(v *voters) bool {
 	return live >= v.needed()
 }
 
-// HasRoom reports whether a node with so many loaded replicas may load another for background work.
+// SlowLoads is how many replicas a node without room loads per second, for each kind of work. That
+// is not zero, because the replicas that fill the node may never sleep.
+const SlowLoads = 64
+
+// HasRoom reports whether a node with so many loaded replicas may do background work at full speed.
 // A node normally stays at its limit, so that work gets some room above it.
 func HasRoom(loaded, limit int) bool {
 	const share, minRoom = 10, 1024

@@ -24,6 +24,102 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type CampaignRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Term          uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"` // of the caller's mark
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CampaignRequest) Reset() {
+	*x = CampaignRequest{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CampaignRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CampaignRequest) ProtoMessage() {}
+
+func (x *CampaignRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CampaignRequest.ProtoReflect.Descriptor instead.
+func (*CampaignRequest) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *CampaignRequest) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *CampaignRequest) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+type CampaignReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Accepted      bool                   `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CampaignReply) Reset() {
+	*x = CampaignReply{}
+	mi := &file_proto_adminpb_admin_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CampaignReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CampaignReply) ProtoMessage() {}
+
+func (x *CampaignReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_adminpb_admin_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CampaignReply.ProtoReflect.Descriptor instead.
+func (*CampaignReply) Descriptor() ([]byte, []int) {
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *CampaignReply) GetAccepted() bool {
+	if x != nil {
+		return x.Accepted
+	}
+	return false
+}
+
 type ShowAccessRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -32,7 +128,7 @@ type ShowAccessRequest struct {
 
 func (x *ShowAccessRequest) Reset() {
 	*x = ShowAccessRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[0]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -44,7 +140,7 @@ func (x *ShowAccessRequest) String() string {
 func (*ShowAccessRequest) ProtoMessage() {}
 
 func (x *ShowAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[0]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -57,7 +153,7 @@ func (x *ShowAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowAccessRequest.ProtoReflect.Descriptor instead.
 func (*ShowAccessRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{0}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{2}
 }
 
 type ShowAccessReply struct {
@@ -70,7 +166,7 @@ type ShowAccessReply struct {
 
 func (x *ShowAccessReply) Reset() {
 	*x = ShowAccessReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[1]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -82,7 +178,7 @@ func (x *ShowAccessReply) String() string {
 func (*ShowAccessReply) ProtoMessage() {}
 
 func (x *ShowAccessReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[1]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -95,7 +191,7 @@ func (x *ShowAccessReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowAccessReply.ProtoReflect.Descriptor instead.
 func (*ShowAccessReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{1}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ShowAccessReply) GetList() *metapb.AccessList {
@@ -121,7 +217,7 @@ type ChangeAccessRequest struct {
 
 func (x *ChangeAccessRequest) Reset() {
 	*x = ChangeAccessRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[2]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -133,7 +229,7 @@ func (x *ChangeAccessRequest) String() string {
 func (*ChangeAccessRequest) ProtoMessage() {}
 
 func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[2]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -146,7 +242,7 @@ func (x *ChangeAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeAccessRequest.ProtoReflect.Descriptor instead.
 func (*ChangeAccessRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{2}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ChangeAccessRequest) GetChanges() []*AccessChange {
@@ -177,7 +273,7 @@ type AccessChange struct {
 
 func (x *AccessChange) Reset() {
 	*x = AccessChange{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[3]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -189,7 +285,7 @@ func (x *AccessChange) String() string {
 func (*AccessChange) ProtoMessage() {}
 
 func (x *AccessChange) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[3]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -202,7 +298,7 @@ func (x *AccessChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessChange.ProtoReflect.Descriptor instead.
 func (*AccessChange) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{3}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *AccessChange) GetName() string {
@@ -367,7 +463,7 @@ type InviteRequest struct {
 
 func (x *InviteRequest) Reset() {
 	*x = InviteRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[4]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -379,7 +475,7 @@ func (x *InviteRequest) String() string {
 func (*InviteRequest) ProtoMessage() {}
 
 func (x *InviteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[4]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -392,7 +488,7 @@ func (x *InviteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InviteRequest.ProtoReflect.Descriptor instead.
 func (*InviteRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{4}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *InviteRequest) GetValidSeconds() uint32 {
@@ -413,7 +509,7 @@ type InviteReply struct {
 
 func (x *InviteReply) Reset() {
 	*x = InviteReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[5]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -425,7 +521,7 @@ func (x *InviteReply) String() string {
 func (*InviteReply) ProtoMessage() {}
 
 func (x *InviteReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[5]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -438,7 +534,7 @@ func (x *InviteReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InviteReply.ProtoReflect.Descriptor instead.
 func (*InviteReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{5}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *InviteReply) GetToken() string {
@@ -471,7 +567,7 @@ type CertifyRequest struct {
 
 func (x *CertifyRequest) Reset() {
 	*x = CertifyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[6]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +579,7 @@ func (x *CertifyRequest) String() string {
 func (*CertifyRequest) ProtoMessage() {}
 
 func (x *CertifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[6]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +592,7 @@ func (x *CertifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertifyRequest.ProtoReflect.Descriptor instead.
 func (*CertifyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{6}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CertifyRequest) GetCsr() []byte {
@@ -516,7 +612,7 @@ type CertifyReply struct {
 
 func (x *CertifyReply) Reset() {
 	*x = CertifyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[7]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -528,7 +624,7 @@ func (x *CertifyReply) String() string {
 func (*CertifyReply) ProtoMessage() {}
 
 func (x *CertifyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[7]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -541,7 +637,7 @@ func (x *CertifyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertifyReply.ProtoReflect.Descriptor instead.
 func (*CertifyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{7}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CertifyReply) GetCertificate() []byte {
@@ -571,7 +667,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[8]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -583,7 +679,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[8]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -596,7 +692,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{8}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StatusRequest) GetLocalOnly() bool {
@@ -646,7 +742,7 @@ type SupportPair struct {
 
 func (x *SupportPair) Reset() {
 	*x = SupportPair{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[9]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +754,7 @@ func (x *SupportPair) String() string {
 func (*SupportPair) ProtoMessage() {}
 
 func (x *SupportPair) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[9]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +767,7 @@ func (x *SupportPair) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SupportPair.ProtoReflect.Descriptor instead.
 func (*SupportPair) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{9}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SupportPair) GetPeer() uint64 {
@@ -813,7 +909,7 @@ type NodeSupport struct {
 
 func (x *NodeSupport) Reset() {
 	*x = NodeSupport{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[10]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -825,7 +921,7 @@ func (x *NodeSupport) String() string {
 func (*NodeSupport) ProtoMessage() {}
 
 func (x *NodeSupport) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[10]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -838,7 +934,7 @@ func (x *NodeSupport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeSupport.ProtoReflect.Descriptor instead.
 func (*NodeSupport) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{10}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeSupport) GetPairs() []*SupportPair {
@@ -962,7 +1058,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[11]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -974,7 +1070,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[11]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -987,7 +1083,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{11}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *NodeStatus) GetNode() *metapb.NodeDescriptor {
@@ -1195,7 +1291,7 @@ type Alarm struct {
 
 func (x *Alarm) Reset() {
 	*x = Alarm{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1207,7 +1303,7 @@ func (x *Alarm) String() string {
 func (*Alarm) ProtoMessage() {}
 
 func (x *Alarm) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[12]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1220,7 +1316,7 @@ func (x *Alarm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alarm.ProtoReflect.Descriptor instead.
 func (*Alarm) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{12}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Alarm) GetName() string {
@@ -1308,7 +1404,7 @@ type StatusReply struct {
 
 func (x *StatusReply) Reset() {
 	*x = StatusReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1320,7 +1416,7 @@ func (x *StatusReply) String() string {
 func (*StatusReply) ProtoMessage() {}
 
 func (x *StatusReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[13]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1333,7 +1429,7 @@ func (x *StatusReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusReply.ProtoReflect.Descriptor instead.
 func (*StatusReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{13}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StatusReply) GetClusterId() uint64 {
@@ -1523,7 +1619,7 @@ type HeldHistory struct {
 
 func (x *HeldHistory) Reset() {
 	*x = HeldHistory{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1535,7 +1631,7 @@ func (x *HeldHistory) String() string {
 func (*HeldHistory) ProtoMessage() {}
 
 func (x *HeldHistory) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[14]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1548,7 +1644,7 @@ func (x *HeldHistory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldHistory.ProtoReflect.Descriptor instead.
 func (*HeldHistory) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{14}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *HeldHistory) GetAgeMillis() int64 {
@@ -1585,7 +1681,7 @@ type Movement struct {
 
 func (x *Movement) Reset() {
 	*x = Movement{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1597,7 +1693,7 @@ func (x *Movement) String() string {
 func (*Movement) ProtoMessage() {}
 
 func (x *Movement) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[15]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1610,7 +1706,7 @@ func (x *Movement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Movement.ProtoReflect.Descriptor instead.
 func (*Movement) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{15}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Movement) GetKind() string {
@@ -1653,7 +1749,7 @@ type ProblemKind struct {
 
 func (x *ProblemKind) Reset() {
 	*x = ProblemKind{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1665,7 +1761,7 @@ func (x *ProblemKind) String() string {
 func (*ProblemKind) ProtoMessage() {}
 
 func (x *ProblemKind) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[16]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1678,7 +1774,7 @@ func (x *ProblemKind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProblemKind.ProtoReflect.Descriptor instead.
 func (*ProblemKind) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{16}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ProblemKind) GetText() string {
@@ -1717,7 +1813,7 @@ type LookupRequest struct {
 
 func (x *LookupRequest) Reset() {
 	*x = LookupRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +1825,7 @@ func (x *LookupRequest) String() string {
 func (*LookupRequest) ProtoMessage() {}
 
 func (x *LookupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[17]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +1838,7 @@ func (x *LookupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupRequest.ProtoReflect.Descriptor instead.
 func (*LookupRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{17}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LookupRequest) GetStart() []byte {
@@ -1801,7 +1897,7 @@ type RangeInfo struct {
 
 func (x *RangeInfo) Reset() {
 	*x = RangeInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1813,7 +1909,7 @@ func (x *RangeInfo) String() string {
 func (*RangeInfo) ProtoMessage() {}
 
 func (x *RangeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[18]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1826,7 +1922,7 @@ func (x *RangeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeInfo.ProtoReflect.Descriptor instead.
 func (*RangeInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{18}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RangeInfo) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1902,7 +1998,7 @@ type LookupReply struct {
 
 func (x *LookupReply) Reset() {
 	*x = LookupReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1914,7 +2010,7 @@ func (x *LookupReply) String() string {
 func (*LookupReply) ProtoMessage() {}
 
 func (x *LookupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[19]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1927,7 +2023,7 @@ func (x *LookupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupReply.ProtoReflect.Descriptor instead.
 func (*LookupReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{19}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LookupReply) GetRanges() []*RangeInfo {
@@ -1960,7 +2056,7 @@ type ListRangesRequest struct {
 
 func (x *ListRangesRequest) Reset() {
 	*x = ListRangesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1972,7 +2068,7 @@ func (x *ListRangesRequest) String() string {
 func (*ListRangesRequest) ProtoMessage() {}
 
 func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[20]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1985,7 +2081,7 @@ func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListRangesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{20}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListRangesRequest) GetStart() []byte {
@@ -2034,7 +2130,7 @@ type ListRangesReply struct {
 
 func (x *ListRangesReply) Reset() {
 	*x = ListRangesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2046,7 +2142,7 @@ func (x *ListRangesReply) String() string {
 func (*ListRangesReply) ProtoMessage() {}
 
 func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[21]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2059,7 +2155,7 @@ func (x *ListRangesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesReply.ProtoReflect.Descriptor instead.
 func (*ListRangesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{21}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListRangesReply) GetRanges() []*RangeInfo {
@@ -2094,7 +2190,7 @@ type FoldedRanges struct {
 
 func (x *FoldedRanges) Reset() {
 	*x = FoldedRanges{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2202,7 @@ func (x *FoldedRanges) String() string {
 func (*FoldedRanges) ProtoMessage() {}
 
 func (x *FoldedRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[22]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2215,7 @@ func (x *FoldedRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRanges.ProtoReflect.Descriptor instead.
 func (*FoldedRanges) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{22}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FoldedRanges) GetEnd() []byte {
@@ -2157,7 +2253,7 @@ type RangeSearch struct {
 
 func (x *RangeSearch) Reset() {
 	*x = RangeSearch{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2169,7 +2265,7 @@ func (x *RangeSearch) String() string {
 func (*RangeSearch) ProtoMessage() {}
 
 func (x *RangeSearch) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[23]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2182,7 +2278,7 @@ func (x *RangeSearch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeSearch.ProtoReflect.Descriptor instead.
 func (*RangeSearch) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{23}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RangeSearch) GetLimit() uint64 {
@@ -2262,7 +2358,7 @@ type RangeTally struct {
 
 func (x *RangeTally) Reset() {
 	*x = RangeTally{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2274,7 +2370,7 @@ func (x *RangeTally) String() string {
 func (*RangeTally) ProtoMessage() {}
 
 func (x *RangeTally) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[24]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2287,7 +2383,7 @@ func (x *RangeTally) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeTally.ProtoReflect.Descriptor instead.
 func (*RangeTally) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{24}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RangeTally) GetMatched() uint64 {
@@ -2337,7 +2433,7 @@ type ReplicaSetCount struct {
 
 func (x *ReplicaSetCount) Reset() {
 	*x = ReplicaSetCount{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2349,7 +2445,7 @@ func (x *ReplicaSetCount) String() string {
 func (*ReplicaSetCount) ProtoMessage() {}
 
 func (x *ReplicaSetCount) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[25]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2362,7 +2458,7 @@ func (x *ReplicaSetCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaSetCount.ProtoReflect.Descriptor instead.
 func (*ReplicaSetCount) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{25}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ReplicaSetCount) GetReplicas() []*metapb.Replica {
@@ -2397,7 +2493,7 @@ type ShowRangeRequest struct {
 
 func (x *ShowRangeRequest) Reset() {
 	*x = ShowRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2409,7 +2505,7 @@ func (x *ShowRangeRequest) String() string {
 func (*ShowRangeRequest) ProtoMessage() {}
 
 func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[26]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2422,7 +2518,7 @@ func (x *ShowRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeRequest.ProtoReflect.Descriptor instead.
 func (*ShowRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{26}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShowRangeRequest) GetRangeId() uint64 {
@@ -2466,7 +2562,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2478,7 +2574,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[27]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2491,7 +2587,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{27}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReplicaInfo) GetNodeId() uint64 {
@@ -2588,7 +2684,7 @@ type ShowRangeReply struct {
 
 func (x *ShowRangeReply) Reset() {
 	*x = ShowRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2600,7 +2696,7 @@ func (x *ShowRangeReply) String() string {
 func (*ShowRangeReply) ProtoMessage() {}
 
 func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[28]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2613,7 +2709,7 @@ func (x *ShowRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShowRangeReply.ProtoReflect.Descriptor instead.
 func (*ShowRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{28}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ShowRangeReply) GetRange() *RangeInfo {
@@ -2643,7 +2739,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2655,7 +2751,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[29]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2668,7 +2764,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{29}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SplitRangeRequest) GetRangeId() uint64 {
@@ -2702,7 +2798,7 @@ type SplitRangeReply struct {
 
 func (x *SplitRangeReply) Reset() {
 	*x = SplitRangeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2810,7 @@ func (x *SplitRangeReply) String() string {
 func (*SplitRangeReply) ProtoMessage() {}
 
 func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[30]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2823,7 @@ func (x *SplitRangeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeReply.ProtoReflect.Descriptor instead.
 func (*SplitRangeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{30}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SplitRangeReply) GetLeft() *metapb.RangeDescriptor {
@@ -2754,7 +2850,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2766,7 +2862,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[31]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2779,7 +2875,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{31}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2805,7 +2901,7 @@ type TransferLeaderReply struct {
 
 func (x *TransferLeaderReply) Reset() {
 	*x = TransferLeaderReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2817,7 +2913,7 @@ func (x *TransferLeaderReply) String() string {
 func (*TransferLeaderReply) ProtoMessage() {}
 
 func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[32]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2830,7 +2926,7 @@ func (x *TransferLeaderReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderReply.ProtoReflect.Descriptor instead.
 func (*TransferLeaderReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{32}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TransferLeaderReply) GetLeaderNode() uint64 {
@@ -2852,7 +2948,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2864,7 +2960,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[33]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2877,7 +2973,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{33}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *JoinRequest) GetNode() *metapb.NodeDescriptor {
@@ -2928,7 +3024,7 @@ type JoinReply struct {
 
 func (x *JoinReply) Reset() {
 	*x = JoinReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2940,7 +3036,7 @@ func (x *JoinReply) String() string {
 func (*JoinReply) ProtoMessage() {}
 
 func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[34]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2953,7 +3049,7 @@ func (x *JoinReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
 func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{34}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *JoinReply) GetClusterId() uint64 {
@@ -3030,7 +3126,7 @@ type TimeRequest struct {
 
 func (x *TimeRequest) Reset() {
 	*x = TimeRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3042,7 +3138,7 @@ func (x *TimeRequest) String() string {
 func (*TimeRequest) ProtoMessage() {}
 
 func (x *TimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[35]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3055,7 +3151,7 @@ func (x *TimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRequest.ProtoReflect.Descriptor instead.
 func (*TimeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{35}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TimeRequest) GetClusterId() uint64 {
@@ -3100,7 +3196,7 @@ type TimeReply struct {
 
 func (x *TimeReply) Reset() {
 	*x = TimeReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3112,7 +3208,7 @@ func (x *TimeReply) String() string {
 func (*TimeReply) ProtoMessage() {}
 
 func (x *TimeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[36]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3125,7 +3221,7 @@ func (x *TimeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeReply.ProtoReflect.Descriptor instead.
 func (*TimeReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{36}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TimeReply) GetClusterId() uint64 {
@@ -3229,7 +3325,7 @@ type AllocateRangeIDsRequest struct {
 
 func (x *AllocateRangeIDsRequest) Reset() {
 	*x = AllocateRangeIDsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3241,7 +3337,7 @@ func (x *AllocateRangeIDsRequest) String() string {
 func (*AllocateRangeIDsRequest) ProtoMessage() {}
 
 func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[37]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3254,7 +3350,7 @@ func (x *AllocateRangeIDsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsRequest.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{37}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *AllocateRangeIDsRequest) GetNodeId() uint64 {
@@ -3282,7 +3378,7 @@ type AllocateRangeIDsReply struct {
 
 func (x *AllocateRangeIDsReply) Reset() {
 	*x = AllocateRangeIDsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3294,7 +3390,7 @@ func (x *AllocateRangeIDsReply) String() string {
 func (*AllocateRangeIDsReply) ProtoMessage() {}
 
 func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[38]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3307,7 +3403,7 @@ func (x *AllocateRangeIDsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AllocateRangeIDsReply.ProtoReflect.Descriptor instead.
 func (*AllocateRangeIDsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{38}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AllocateRangeIDsReply) GetFirst() uint64 {
@@ -3346,7 +3442,7 @@ type SetStandingRequest struct {
 
 func (x *SetStandingRequest) Reset() {
 	*x = SetStandingRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3358,7 +3454,7 @@ func (x *SetStandingRequest) String() string {
 func (*SetStandingRequest) ProtoMessage() {}
 
 func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[39]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3371,7 +3467,7 @@ func (x *SetStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetStandingRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{39}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SetStandingRequest) GetNodeId() uint64 {
@@ -3412,7 +3508,7 @@ type SetStandingReply struct {
 
 func (x *SetStandingReply) Reset() {
 	*x = SetStandingReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3424,7 +3520,7 @@ func (x *SetStandingReply) String() string {
 func (*SetStandingReply) ProtoMessage() {}
 
 func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[40]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3437,7 +3533,7 @@ func (x *SetStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStandingReply.ProtoReflect.Descriptor instead.
 func (*SetStandingReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{40}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *SetStandingReply) GetNode() *NodeProgress {
@@ -3462,7 +3558,7 @@ type NodesRequest struct {
 
 func (x *NodesRequest) Reset() {
 	*x = NodesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3474,7 +3570,7 @@ func (x *NodesRequest) String() string {
 func (*NodesRequest) ProtoMessage() {}
 
 func (x *NodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[41]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3487,7 +3583,7 @@ func (x *NodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesRequest.ProtoReflect.Descriptor instead.
 func (*NodesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{41}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
 }
 
 // NodeProgress is the placement driver's view of a node, and what must still move off it.
@@ -3512,7 +3608,7 @@ type NodeProgress struct {
 
 func (x *NodeProgress) Reset() {
 	*x = NodeProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3524,7 +3620,7 @@ func (x *NodeProgress) String() string {
 func (*NodeProgress) ProtoMessage() {}
 
 func (x *NodeProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[42]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3537,7 +3633,7 @@ func (x *NodeProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeProgress.ProtoReflect.Descriptor instead.
 func (*NodeProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{42}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *NodeProgress) GetStatus() *NodeStatus {
@@ -3619,7 +3715,7 @@ type NodesReply struct {
 
 func (x *NodesReply) Reset() {
 	*x = NodesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3631,7 +3727,7 @@ func (x *NodesReply) String() string {
 func (*NodesReply) ProtoMessage() {}
 
 func (x *NodesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[43]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3644,7 +3740,7 @@ func (x *NodesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesReply.ProtoReflect.Descriptor instead.
 func (*NodesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{43}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *NodesReply) GetNodes() []*NodeProgress {
@@ -3670,7 +3766,7 @@ type OperateRequest struct {
 
 func (x *OperateRequest) Reset() {
 	*x = OperateRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3682,7 +3778,7 @@ func (x *OperateRequest) String() string {
 func (*OperateRequest) ProtoMessage() {}
 
 func (x *OperateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[44]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3695,7 +3791,7 @@ func (x *OperateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateRequest.ProtoReflect.Descriptor instead.
 func (*OperateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{44}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *OperateRequest) GetRangeId() uint64 {
@@ -3786,7 +3882,7 @@ type MergeWith struct {
 
 func (x *MergeWith) Reset() {
 	*x = MergeWith{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3798,7 +3894,7 @@ func (x *MergeWith) String() string {
 func (*MergeWith) ProtoMessage() {}
 
 func (x *MergeWith) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[45]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3811,7 +3907,7 @@ func (x *MergeWith) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeWith.ProtoReflect.Descriptor instead.
 func (*MergeWith) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{45}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *MergeWith) GetRightId() uint64 {
@@ -3831,7 +3927,7 @@ type Relocate struct {
 
 func (x *Relocate) Reset() {
 	*x = Relocate{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3843,7 +3939,7 @@ func (x *Relocate) String() string {
 func (*Relocate) ProtoMessage() {}
 
 func (x *Relocate) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[46]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3856,7 +3952,7 @@ func (x *Relocate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Relocate.ProtoReflect.Descriptor instead.
 func (*Relocate) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{46}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Relocate) GetNodes() []uint64 {
@@ -3877,7 +3973,7 @@ type Scatter struct {
 
 func (x *Scatter) Reset() {
 	*x = Scatter{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3889,7 +3985,7 @@ func (x *Scatter) String() string {
 func (*Scatter) ProtoMessage() {}
 
 func (x *Scatter) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[47]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3902,7 +3998,7 @@ func (x *Scatter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scatter.ProtoReflect.Descriptor instead.
 func (*Scatter) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{47}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Scatter) GetStart() []byte {
@@ -3928,7 +4024,7 @@ type TransferTo struct {
 
 func (x *TransferTo) Reset() {
 	*x = TransferTo{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3940,7 +4036,7 @@ func (x *TransferTo) String() string {
 func (*TransferTo) ProtoMessage() {}
 
 func (x *TransferTo) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[48]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3953,7 +4049,7 @@ func (x *TransferTo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferTo.ProtoReflect.Descriptor instead.
 func (*TransferTo) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{48}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TransferTo) GetNodeId() uint64 {
@@ -3977,7 +4073,7 @@ type OperateReply struct {
 
 func (x *OperateReply) Reset() {
 	*x = OperateReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3989,7 +4085,7 @@ func (x *OperateReply) String() string {
 func (*OperateReply) ProtoMessage() {}
 
 func (x *OperateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[49]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4002,7 +4098,7 @@ func (x *OperateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperateReply.ProtoReflect.Descriptor instead.
 func (*OperateReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{49}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *OperateReply) GetOperators() []*Operator {
@@ -4052,7 +4148,7 @@ type ScatterProgress struct {
 
 func (x *ScatterProgress) Reset() {
 	*x = ScatterProgress{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4064,7 +4160,7 @@ func (x *ScatterProgress) String() string {
 func (*ScatterProgress) ProtoMessage() {}
 
 func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[50]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4077,7 +4173,7 @@ func (x *ScatterProgress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScatterProgress.ProtoReflect.Descriptor instead.
 func (*ScatterProgress) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{50}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ScatterProgress) GetId() uint64 {
@@ -4169,7 +4265,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4181,7 +4277,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[51]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4194,7 +4290,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{51}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -4279,7 +4375,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4291,7 +4387,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[52]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4304,7 +4400,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{52}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *OperatorsRequest) GetHistory() bool {
@@ -4347,7 +4443,7 @@ type OperatorsReply struct {
 
 func (x *OperatorsReply) Reset() {
 	*x = OperatorsReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4359,7 +4455,7 @@ func (x *OperatorsReply) String() string {
 func (*OperatorsReply) ProtoMessage() {}
 
 func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[53]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4372,7 +4468,7 @@ func (x *OperatorsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsReply.ProtoReflect.Descriptor instead.
 func (*OperatorsReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{53}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *OperatorsReply) GetOperators() []*Operator {
@@ -4413,7 +4509,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4425,7 +4521,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[54]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4438,7 +4534,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{54}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ExplainRequest) GetRangeId() uint64 {
@@ -4465,7 +4561,7 @@ type ExplainReply struct {
 
 func (x *ExplainReply) Reset() {
 	*x = ExplainReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4477,7 +4573,7 @@ func (x *ExplainReply) String() string {
 func (*ExplainReply) ProtoMessage() {}
 
 func (x *ExplainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[55]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4490,7 +4586,7 @@ func (x *ExplainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainReply.ProtoReflect.Descriptor instead.
 func (*ExplainReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{55}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ExplainReply) GetRange() *RangeInfo {
@@ -4517,7 +4613,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4529,7 +4625,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[56]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4542,7 +4638,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{56}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PauseRequest) GetPaused() bool {
@@ -4568,7 +4664,7 @@ type PauseReply struct {
 
 func (x *PauseReply) Reset() {
 	*x = PauseReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4580,7 +4676,7 @@ func (x *PauseReply) String() string {
 func (*PauseReply) ProtoMessage() {}
 
 func (x *PauseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[57]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4593,7 +4689,7 @@ func (x *PauseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseReply.ProtoReflect.Descriptor instead.
 func (*PauseReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{57}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PauseReply) GetSettings() *metapb.PlacementSettings {
@@ -4611,7 +4707,7 @@ type GetRulesRequest struct {
 
 func (x *GetRulesRequest) Reset() {
 	*x = GetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4623,7 +4719,7 @@ func (x *GetRulesRequest) String() string {
 func (*GetRulesRequest) ProtoMessage() {}
 
 func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[58]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4636,7 +4732,7 @@ func (x *GetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesRequest.ProtoReflect.Descriptor instead.
 func (*GetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{58}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
 }
 
 type GetRulesReply struct {
@@ -4648,7 +4744,7 @@ type GetRulesReply struct {
 
 func (x *GetRulesReply) Reset() {
 	*x = GetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4660,7 +4756,7 @@ func (x *GetRulesReply) String() string {
 func (*GetRulesReply) ProtoMessage() {}
 
 func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[59]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4673,7 +4769,7 @@ func (x *GetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRulesReply.ProtoReflect.Descriptor instead.
 func (*GetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{59}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *GetRulesReply) GetRules() *metapb.RuleSet {
@@ -4693,7 +4789,7 @@ type SetRulesRequest struct {
 
 func (x *SetRulesRequest) Reset() {
 	*x = SetRulesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4705,7 +4801,7 @@ func (x *SetRulesRequest) String() string {
 func (*SetRulesRequest) ProtoMessage() {}
 
 func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[60]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4718,7 +4814,7 @@ func (x *SetRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesRequest.ProtoReflect.Descriptor instead.
 func (*SetRulesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{60}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *SetRulesRequest) GetRules() *metapb.RuleSet {
@@ -4754,7 +4850,7 @@ type SetRulesReply struct {
 
 func (x *SetRulesReply) Reset() {
 	*x = SetRulesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4766,7 +4862,7 @@ func (x *SetRulesReply) String() string {
 func (*SetRulesReply) ProtoMessage() {}
 
 func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[61]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4779,7 +4875,7 @@ func (x *SetRulesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRulesReply.ProtoReflect.Descriptor instead.
 func (*SetRulesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{61}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *SetRulesReply) GetRules() *metapb.RuleSet {
@@ -4868,7 +4964,7 @@ type AppliedRequest struct {
 
 func (x *AppliedRequest) Reset() {
 	*x = AppliedRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4880,7 +4976,7 @@ func (x *AppliedRequest) String() string {
 func (*AppliedRequest) ProtoMessage() {}
 
 func (x *AppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[62]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4893,7 +4989,7 @@ func (x *AppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedRequest.ProtoReflect.Descriptor instead.
 func (*AppliedRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{62}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *AppliedRequest) GetRangeIds() []uint64 {
@@ -4914,7 +5010,7 @@ type AppliedReply struct {
 
 func (x *AppliedReply) Reset() {
 	*x = AppliedReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4926,7 +5022,7 @@ func (x *AppliedReply) String() string {
 func (*AppliedReply) ProtoMessage() {}
 
 func (x *AppliedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[63]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4939,7 +5035,7 @@ func (x *AppliedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedReply.ProtoReflect.Descriptor instead.
 func (*AppliedReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{63}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *AppliedReply) GetIndexes() []uint64 {
@@ -4969,7 +5065,7 @@ type HeldRequest struct {
 
 func (x *HeldRequest) Reset() {
 	*x = HeldRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4981,7 +5077,7 @@ func (x *HeldRequest) String() string {
 func (*HeldRequest) ProtoMessage() {}
 
 func (x *HeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[64]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4994,7 +5090,7 @@ func (x *HeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldRequest.ProtoReflect.Descriptor instead.
 func (*HeldRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{64}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *HeldRequest) GetRangeId() uint64 {
@@ -5029,7 +5125,7 @@ type HeldReply struct {
 
 func (x *HeldReply) Reset() {
 	*x = HeldReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5041,7 +5137,7 @@ func (x *HeldReply) String() string {
 func (*HeldReply) ProtoMessage() {}
 
 func (x *HeldReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[65]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5054,7 +5150,7 @@ func (x *HeldReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldReply.ProtoReflect.Descriptor instead.
 func (*HeldReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{65}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *HeldReply) GetKnown() bool {
@@ -5089,7 +5185,7 @@ type ContestReply struct {
 
 func (x *ContestReply) Reset() {
 	*x = ContestReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5101,7 +5197,7 @@ func (x *ContestReply) String() string {
 func (*ContestReply) ProtoMessage() {}
 
 func (x *ContestReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[66]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5114,7 +5210,7 @@ func (x *ContestReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ContestReply.ProtoReflect.Descriptor instead.
 func (*ContestReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{66}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ContestReply) GetSettled() uint64 {
@@ -5134,7 +5230,7 @@ type ClaimRequest struct {
 
 func (x *ClaimRequest) Reset() {
 	*x = ClaimRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5146,7 +5242,7 @@ func (x *ClaimRequest) String() string {
 func (*ClaimRequest) ProtoMessage() {}
 
 func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[67]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5159,7 +5255,7 @@ func (x *ClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimRequest.ProtoReflect.Descriptor instead.
 func (*ClaimRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{67}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ClaimRequest) GetNodeId() uint64 {
@@ -5184,7 +5280,7 @@ type ClaimReply struct {
 
 func (x *ClaimReply) Reset() {
 	*x = ClaimReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5196,7 +5292,7 @@ func (x *ClaimReply) String() string {
 func (*ClaimReply) ProtoMessage() {}
 
 func (x *ClaimReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[68]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5209,7 +5305,7 @@ func (x *ClaimReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClaimReply.ProtoReflect.Descriptor instead.
 func (*ClaimReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{68}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
 }
 
 // RangeCopy is the state of one node's replica of a range.
@@ -5230,7 +5326,7 @@ type RangeCopy struct {
 
 func (x *RangeCopy) Reset() {
 	*x = RangeCopy{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5242,7 +5338,7 @@ func (x *RangeCopy) String() string {
 func (*RangeCopy) ProtoMessage() {}
 
 func (x *RangeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[69]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5255,7 +5351,7 @@ func (x *RangeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeCopy.ProtoReflect.Descriptor instead.
 func (*RangeCopy) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{69}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *RangeCopy) GetNodeId() uint64 {
@@ -5339,7 +5435,7 @@ type CopiesRequest struct {
 
 func (x *CopiesRequest) Reset() {
 	*x = CopiesRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5351,7 +5447,7 @@ func (x *CopiesRequest) String() string {
 func (*CopiesRequest) ProtoMessage() {}
 
 func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[70]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5364,7 +5460,7 @@ func (x *CopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesRequest.ProtoReflect.Descriptor instead.
 func (*CopiesRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{70}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *CopiesRequest) GetRangeId() uint64 {
@@ -5418,7 +5514,7 @@ type CopiesReply struct {
 
 func (x *CopiesReply) Reset() {
 	*x = CopiesReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5430,7 +5526,7 @@ func (x *CopiesReply) String() string {
 func (*CopiesReply) ProtoMessage() {}
 
 func (x *CopiesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[71]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5443,7 +5539,7 @@ func (x *CopiesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopiesReply.ProtoReflect.Descriptor instead.
 func (*CopiesReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{71}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CopiesReply) GetCopies() []*RangeCopy {
@@ -5465,7 +5561,7 @@ type ReadCopyRequest struct {
 
 func (x *ReadCopyRequest) Reset() {
 	*x = ReadCopyRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5477,7 +5573,7 @@ func (x *ReadCopyRequest) String() string {
 func (*ReadCopyRequest) ProtoMessage() {}
 
 func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[72]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5490,7 +5586,7 @@ func (x *ReadCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyRequest.ProtoReflect.Descriptor instead.
 func (*ReadCopyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{72}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ReadCopyRequest) GetRangeId() uint64 {
@@ -5538,7 +5634,7 @@ type CopyIntent struct {
 
 func (x *CopyIntent) Reset() {
 	*x = CopyIntent{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5550,7 +5646,7 @@ func (x *CopyIntent) String() string {
 func (*CopyIntent) ProtoMessage() {}
 
 func (x *CopyIntent) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[73]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5563,7 +5659,7 @@ func (x *CopyIntent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyIntent.ProtoReflect.Descriptor instead.
 func (*CopyIntent) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{73}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *CopyIntent) GetKey() []byte {
@@ -5636,7 +5732,7 @@ type CopyRow struct {
 
 func (x *CopyRow) Reset() {
 	*x = CopyRow{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5648,7 +5744,7 @@ func (x *CopyRow) String() string {
 func (*CopyRow) ProtoMessage() {}
 
 func (x *CopyRow) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[74]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5661,7 +5757,7 @@ func (x *CopyRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyRow.ProtoReflect.Descriptor instead.
 func (*CopyRow) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{74}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *CopyRow) GetKey() []byte {
@@ -5713,7 +5809,7 @@ type ReadCopyReply struct {
 
 func (x *ReadCopyReply) Reset() {
 	*x = ReadCopyReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5725,7 +5821,7 @@ func (x *ReadCopyReply) String() string {
 func (*ReadCopyReply) ProtoMessage() {}
 
 func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[75]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5738,7 +5834,7 @@ func (x *ReadCopyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadCopyReply.ProtoReflect.Descriptor instead.
 func (*ReadCopyReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{75}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ReadCopyReply) GetRows() []*CopyRow {
@@ -5786,7 +5882,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5798,7 +5894,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[76]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5811,7 +5907,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{76}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *SettleRequest) GetRangeId() uint64 {
@@ -5871,7 +5967,7 @@ type SettleAbove struct {
 
 func (x *SettleAbove) Reset() {
 	*x = SettleAbove{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5883,7 +5979,7 @@ func (x *SettleAbove) String() string {
 func (*SettleAbove) ProtoMessage() {}
 
 func (x *SettleAbove) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[77]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5896,7 +5992,7 @@ func (x *SettleAbove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleAbove.ProtoReflect.Descriptor instead.
 func (*SettleAbove) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{77}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *SettleAbove) GetGeneration() uint64 {
@@ -5951,7 +6047,7 @@ type CopyName struct {
 
 func (x *CopyName) Reset() {
 	*x = CopyName{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5963,7 +6059,7 @@ func (x *CopyName) String() string {
 func (*CopyName) ProtoMessage() {}
 
 func (x *CopyName) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[78]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5976,7 +6072,7 @@ func (x *CopyName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyName.ProtoReflect.Descriptor instead.
 func (*CopyName) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{78}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *CopyName) GetRangeId() uint64 {
@@ -6002,7 +6098,7 @@ type SettleReply struct {
 
 func (x *SettleReply) Reset() {
 	*x = SettleReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6014,7 +6110,7 @@ func (x *SettleReply) String() string {
 func (*SettleReply) ProtoMessage() {}
 
 func (x *SettleReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[79]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6027,7 +6123,7 @@ func (x *SettleReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleReply.ProtoReflect.Descriptor instead.
 func (*SettleReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{79}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *SettleReply) GetRanges() []uint64 {
@@ -6046,7 +6142,7 @@ type RevokedKeysRequest struct {
 
 func (x *RevokedKeysRequest) Reset() {
 	*x = RevokedKeysRequest{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6058,7 +6154,7 @@ func (x *RevokedKeysRequest) String() string {
 func (*RevokedKeysRequest) ProtoMessage() {}
 
 func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[80]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6071,7 +6167,7 @@ func (x *RevokedKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysRequest.ProtoReflect.Descriptor instead.
 func (*RevokedKeysRequest) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{80}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *RevokedKeysRequest) GetAdd() [][]byte {
@@ -6092,7 +6188,7 @@ type RevokedKeysReply struct {
 
 func (x *RevokedKeysReply) Reset() {
 	*x = RevokedKeysReply{}
-	mi := &file_proto_adminpb_admin_proto_msgTypes[81]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6104,7 +6200,7 @@ func (x *RevokedKeysReply) String() string {
 func (*RevokedKeysReply) ProtoMessage() {}
 
 func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_adminpb_admin_proto_msgTypes[81]
+	mi := &file_proto_adminpb_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6117,7 +6213,7 @@ func (x *RevokedKeysReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedKeysReply.ProtoReflect.Descriptor instead.
 func (*RevokedKeysReply) Descriptor() ([]byte, []int) {
-	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{81}
+	return file_proto_adminpb_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *RevokedKeysReply) GetKeys() [][]byte {
@@ -6145,7 +6241,12 @@ var File_proto_adminpb_admin_proto protoreflect.FileDescriptor
 
 const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/adminpb/admin.proto\x12\x0eflotilla.admin\x1a\x1bproto/adminpb/backups.proto\x1a\x1aproto/adminpb/quotas.proto\x1a\x17proto/metapb/meta.proto\"\x13\n" +
+	"\x19proto/adminpb/admin.proto\x12\x0eflotilla.admin\x1a\x1bproto/adminpb/backups.proto\x1a\x1aproto/adminpb/quotas.proto\x1a\x17proto/metapb/meta.proto\"@\n" +
+	"\x0fCampaignRequest\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\"+\n" +
+	"\rCampaignReply\x12\x1a\n" +
+	"\baccepted\x18\x01 \x01(\bR\baccepted\"\x13\n" +
 	"\x11ShowAccessRequest\"X\n" +
 	"\x0fShowAccessReply\x12-\n" +
 	"\x04list\x18\x01 \x01(\v2\x19.flotilla.meta.AccessListR\x04list\x12\x16\n" +
@@ -6701,9 +6802,10 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04Time\x12\x1b.flotilla.admin.TimeRequest\x1a\x19.flotilla.admin.TimeReply\x12>\n" +
 	"\x04Held\x12\x1b.flotilla.admin.HeldRequest\x1a\x19.flotilla.admin.HeldReply2R\n" +
 	"\aRollout\x12G\n" +
-	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2X\n" +
+	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2\xa4\x01\n" +
 	"\x05Marks\x12O\n" +
-	"\aCompare\x12\".flotilla.meta.CompareMarksRequest\x1a .flotilla.meta.CompareMarksReply2\x8e\x01\n" +
+	"\aCompare\x12\".flotilla.meta.CompareMarksRequest\x1a .flotilla.meta.CompareMarksReply\x12J\n" +
+	"\bCampaign\x12\x1f.flotilla.admin.CampaignRequest\x1a\x1d.flotilla.admin.CampaignReply2\x8e\x01\n" +
 	"\bContests\x12?\n" +
 	"\aContest\x12\x16.flotilla.meta.Contest\x1a\x1c.flotilla.admin.ContestReply\x12A\n" +
 	"\x05Claim\x12\x1c.flotilla.admin.ClaimRequest\x1a\x1a.flotilla.admin.ClaimReply2\xf6\x01\n" +
@@ -6729,250 +6831,254 @@ func file_proto_adminpb_admin_proto_rawDescGZIP() []byte {
 	return file_proto_adminpb_admin_proto_rawDescData
 }
 
-var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
+var file_proto_adminpb_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
 var file_proto_adminpb_admin_proto_goTypes = []any{
-	(*ShowAccessRequest)(nil),          // 0: flotilla.admin.ShowAccessRequest
-	(*ShowAccessReply)(nil),            // 1: flotilla.admin.ShowAccessReply
-	(*ChangeAccessRequest)(nil),        // 2: flotilla.admin.ChangeAccessRequest
-	(*AccessChange)(nil),               // 3: flotilla.admin.AccessChange
-	(*InviteRequest)(nil),              // 4: flotilla.admin.InviteRequest
-	(*InviteReply)(nil),                // 5: flotilla.admin.InviteReply
-	(*CertifyRequest)(nil),             // 6: flotilla.admin.CertifyRequest
-	(*CertifyReply)(nil),               // 7: flotilla.admin.CertifyReply
-	(*StatusRequest)(nil),              // 8: flotilla.admin.StatusRequest
-	(*SupportPair)(nil),                // 9: flotilla.admin.SupportPair
-	(*NodeSupport)(nil),                // 10: flotilla.admin.NodeSupport
-	(*NodeStatus)(nil),                 // 11: flotilla.admin.NodeStatus
-	(*Alarm)(nil),                      // 12: flotilla.admin.Alarm
-	(*StatusReply)(nil),                // 13: flotilla.admin.StatusReply
-	(*HeldHistory)(nil),                // 14: flotilla.admin.HeldHistory
-	(*Movement)(nil),                   // 15: flotilla.admin.Movement
-	(*ProblemKind)(nil),                // 16: flotilla.admin.ProblemKind
-	(*LookupRequest)(nil),              // 17: flotilla.admin.LookupRequest
-	(*RangeInfo)(nil),                  // 18: flotilla.admin.RangeInfo
-	(*LookupReply)(nil),                // 19: flotilla.admin.LookupReply
-	(*ListRangesRequest)(nil),          // 20: flotilla.admin.ListRangesRequest
-	(*ListRangesReply)(nil),            // 21: flotilla.admin.ListRangesReply
-	(*FoldedRanges)(nil),               // 22: flotilla.admin.FoldedRanges
-	(*RangeSearch)(nil),                // 23: flotilla.admin.RangeSearch
-	(*RangeTally)(nil),                 // 24: flotilla.admin.RangeTally
-	(*ReplicaSetCount)(nil),            // 25: flotilla.admin.ReplicaSetCount
-	(*ShowRangeRequest)(nil),           // 26: flotilla.admin.ShowRangeRequest
-	(*ReplicaInfo)(nil),                // 27: flotilla.admin.ReplicaInfo
-	(*ShowRangeReply)(nil),             // 28: flotilla.admin.ShowRangeReply
-	(*SplitRangeRequest)(nil),          // 29: flotilla.admin.SplitRangeRequest
-	(*SplitRangeReply)(nil),            // 30: flotilla.admin.SplitRangeReply
-	(*TransferLeaderRequest)(nil),      // 31: flotilla.admin.TransferLeaderRequest
-	(*TransferLeaderReply)(nil),        // 32: flotilla.admin.TransferLeaderReply
-	(*JoinRequest)(nil),                // 33: flotilla.admin.JoinRequest
-	(*JoinReply)(nil),                  // 34: flotilla.admin.JoinReply
-	(*TimeRequest)(nil),                // 35: flotilla.admin.TimeRequest
-	(*TimeReply)(nil),                  // 36: flotilla.admin.TimeReply
-	(*AllocateRangeIDsRequest)(nil),    // 37: flotilla.admin.AllocateRangeIDsRequest
-	(*AllocateRangeIDsReply)(nil),      // 38: flotilla.admin.AllocateRangeIDsReply
-	(*SetStandingRequest)(nil),         // 39: flotilla.admin.SetStandingRequest
-	(*SetStandingReply)(nil),           // 40: flotilla.admin.SetStandingReply
-	(*NodesRequest)(nil),               // 41: flotilla.admin.NodesRequest
-	(*NodeProgress)(nil),               // 42: flotilla.admin.NodeProgress
-	(*NodesReply)(nil),                 // 43: flotilla.admin.NodesReply
-	(*OperateRequest)(nil),             // 44: flotilla.admin.OperateRequest
-	(*MergeWith)(nil),                  // 45: flotilla.admin.MergeWith
-	(*Relocate)(nil),                   // 46: flotilla.admin.Relocate
-	(*Scatter)(nil),                    // 47: flotilla.admin.Scatter
-	(*TransferTo)(nil),                 // 48: flotilla.admin.TransferTo
-	(*OperateReply)(nil),               // 49: flotilla.admin.OperateReply
-	(*ScatterProgress)(nil),            // 50: flotilla.admin.ScatterProgress
-	(*Operator)(nil),                   // 51: flotilla.admin.Operator
-	(*OperatorsRequest)(nil),           // 52: flotilla.admin.OperatorsRequest
-	(*OperatorsReply)(nil),             // 53: flotilla.admin.OperatorsReply
-	(*ExplainRequest)(nil),             // 54: flotilla.admin.ExplainRequest
-	(*ExplainReply)(nil),               // 55: flotilla.admin.ExplainReply
-	(*PauseRequest)(nil),               // 56: flotilla.admin.PauseRequest
-	(*PauseReply)(nil),                 // 57: flotilla.admin.PauseReply
-	(*GetRulesRequest)(nil),            // 58: flotilla.admin.GetRulesRequest
-	(*GetRulesReply)(nil),              // 59: flotilla.admin.GetRulesReply
-	(*SetRulesRequest)(nil),            // 60: flotilla.admin.SetRulesRequest
-	(*SetRulesReply)(nil),              // 61: flotilla.admin.SetRulesReply
-	(*AppliedRequest)(nil),             // 62: flotilla.admin.AppliedRequest
-	(*AppliedReply)(nil),               // 63: flotilla.admin.AppliedReply
-	(*HeldRequest)(nil),                // 64: flotilla.admin.HeldRequest
-	(*HeldReply)(nil),                  // 65: flotilla.admin.HeldReply
-	(*ContestReply)(nil),               // 66: flotilla.admin.ContestReply
-	(*ClaimRequest)(nil),               // 67: flotilla.admin.ClaimRequest
-	(*ClaimReply)(nil),                 // 68: flotilla.admin.ClaimReply
-	(*RangeCopy)(nil),                  // 69: flotilla.admin.RangeCopy
-	(*CopiesRequest)(nil),              // 70: flotilla.admin.CopiesRequest
-	(*CopiesReply)(nil),                // 71: flotilla.admin.CopiesReply
-	(*ReadCopyRequest)(nil),            // 72: flotilla.admin.ReadCopyRequest
-	(*CopyIntent)(nil),                 // 73: flotilla.admin.CopyIntent
-	(*CopyRow)(nil),                    // 74: flotilla.admin.CopyRow
-	(*ReadCopyReply)(nil),              // 75: flotilla.admin.ReadCopyReply
-	(*SettleRequest)(nil),              // 76: flotilla.admin.SettleRequest
-	(*SettleAbove)(nil),                // 77: flotilla.admin.SettleAbove
-	(*CopyName)(nil),                   // 78: flotilla.admin.CopyName
-	(*SettleReply)(nil),                // 79: flotilla.admin.SettleReply
-	(*RevokedKeysRequest)(nil),         // 80: flotilla.admin.RevokedKeysRequest
-	(*RevokedKeysReply)(nil),           // 81: flotilla.admin.RevokedKeysReply
-	(*metapb.AccessList)(nil),          // 82: flotilla.meta.AccessList
-	(*metapb.AccessGrant)(nil),         // 83: flotilla.meta.AccessGrant
-	(*metapb.AccessToken)(nil),         // 84: flotilla.meta.AccessToken
-	(*metapb.KeyspaceGrant)(nil),       // 85: flotilla.meta.KeyspaceGrant
-	(*metapb.NodeDescriptor)(nil),      // 86: flotilla.meta.NodeDescriptor
-	(metapb.NodeStanding)(0),           // 87: flotilla.meta.NodeStanding
-	(*metapb.Dormancy)(nil),            // 88: flotilla.meta.Dormancy
-	(*metapb.Contest)(nil),             // 89: flotilla.meta.Contest
-	(*BackupStatus)(nil),               // 90: flotilla.admin.BackupStatus
-	(*RestoreStatus)(nil),              // 91: flotilla.admin.RestoreStatus
-	(*ModeStatus)(nil),                 // 92: flotilla.admin.ModeStatus
-	(*PrefixUsage)(nil),                // 93: flotilla.admin.PrefixUsage
-	(*metapb.RangeDescriptor)(nil),     // 94: flotilla.meta.RangeDescriptor
-	(*metapb.RangeStats)(nil),          // 95: flotilla.meta.RangeStats
-	(*metapb.Replica)(nil),             // 96: flotilla.meta.Replica
-	(*metapb.Beginning)(nil),           // 97: flotilla.meta.Beginning
-	(*metapb.PlacementSettings)(nil),   // 98: flotilla.meta.PlacementSettings
-	(*metapb.RuleSet)(nil),             // 99: flotilla.meta.RuleSet
-	(*metapb.RangeMode)(nil),           // 100: flotilla.meta.RangeMode
-	(*metapb.NodeReport)(nil),          // 101: flotilla.meta.NodeReport
-	(*metapb.CompareMarksRequest)(nil), // 102: flotilla.meta.CompareMarksRequest
-	(*metapb.NodeReportReply)(nil),     // 103: flotilla.meta.NodeReportReply
-	(*metapb.CompareMarksReply)(nil),   // 104: flotilla.meta.CompareMarksReply
+	(*CampaignRequest)(nil),            // 0: flotilla.admin.CampaignRequest
+	(*CampaignReply)(nil),              // 1: flotilla.admin.CampaignReply
+	(*ShowAccessRequest)(nil),          // 2: flotilla.admin.ShowAccessRequest
+	(*ShowAccessReply)(nil),            // 3: flotilla.admin.ShowAccessReply
+	(*ChangeAccessRequest)(nil),        // 4: flotilla.admin.ChangeAccessRequest
+	(*AccessChange)(nil),               // 5: flotilla.admin.AccessChange
+	(*InviteRequest)(nil),              // 6: flotilla.admin.InviteRequest
+	(*InviteReply)(nil),                // 7: flotilla.admin.InviteReply
+	(*CertifyRequest)(nil),             // 8: flotilla.admin.CertifyRequest
+	(*CertifyReply)(nil),               // 9: flotilla.admin.CertifyReply
+	(*StatusRequest)(nil),              // 10: flotilla.admin.StatusRequest
+	(*SupportPair)(nil),                // 11: flotilla.admin.SupportPair
+	(*NodeSupport)(nil),                // 12: flotilla.admin.NodeSupport
+	(*NodeStatus)(nil),                 // 13: flotilla.admin.NodeStatus
+	(*Alarm)(nil),                      // 14: flotilla.admin.Alarm
+	(*StatusReply)(nil),                // 15: flotilla.admin.StatusReply
+	(*HeldHistory)(nil),                // 16: flotilla.admin.HeldHistory
+	(*Movement)(nil),                   // 17: flotilla.admin.Movement
+	(*ProblemKind)(nil),                // 18: flotilla.admin.ProblemKind
+	(*LookupRequest)(nil),              // 19: flotilla.admin.LookupRequest
+	(*RangeInfo)(nil),                  // 20: flotilla.admin.RangeInfo
+	(*LookupReply)(nil),                // 21: flotilla.admin.LookupReply
+	(*ListRangesRequest)(nil),          // 22: flotilla.admin.ListRangesRequest
+	(*ListRangesReply)(nil),            // 23: flotilla.admin.ListRangesReply
+	(*FoldedRanges)(nil),               // 24: flotilla.admin.FoldedRanges
+	(*RangeSearch)(nil),                // 25: flotilla.admin.RangeSearch
+	(*RangeTally)(nil),                 // 26: flotilla.admin.RangeTally
+	(*ReplicaSetCount)(nil),            // 27: flotilla.admin.ReplicaSetCount
+	(*ShowRangeRequest)(nil),           // 28: flotilla.admin.ShowRangeRequest
+	(*ReplicaInfo)(nil),                // 29: flotilla.admin.ReplicaInfo
+	(*ShowRangeReply)(nil),             // 30: flotilla.admin.ShowRangeReply
+	(*SplitRangeRequest)(nil),          // 31: flotilla.admin.SplitRangeRequest
+	(*SplitRangeReply)(nil),            // 32: flotilla.admin.SplitRangeReply
+	(*TransferLeaderRequest)(nil),      // 33: flotilla.admin.TransferLeaderRequest
+	(*TransferLeaderReply)(nil),        // 34: flotilla.admin.TransferLeaderReply
+	(*JoinRequest)(nil),                // 35: flotilla.admin.JoinRequest
+	(*JoinReply)(nil),                  // 36: flotilla.admin.JoinReply
+	(*TimeRequest)(nil),                // 37: flotilla.admin.TimeRequest
+	(*TimeReply)(nil),                  // 38: flotilla.admin.TimeReply
+	(*AllocateRangeIDsRequest)(nil),    // 39: flotilla.admin.AllocateRangeIDsRequest
+	(*AllocateRangeIDsReply)(nil),      // 40: flotilla.admin.AllocateRangeIDsReply
+	(*SetStandingRequest)(nil),         // 41: flotilla.admin.SetStandingRequest
+	(*SetStandingReply)(nil),           // 42: flotilla.admin.SetStandingReply
+	(*NodesRequest)(nil),               // 43: flotilla.admin.NodesRequest
+	(*NodeProgress)(nil),               // 44: flotilla.admin.NodeProgress
+	(*NodesReply)(nil),                 // 45: flotilla.admin.NodesReply
+	(*OperateRequest)(nil),             // 46: flotilla.admin.OperateRequest
+	(*MergeWith)(nil),                  // 47: flotilla.admin.MergeWith
+	(*Relocate)(nil),                   // 48: flotilla.admin.Relocate
+	(*Scatter)(nil),                    // 49: flotilla.admin.Scatter
+	(*TransferTo)(nil),                 // 50: flotilla.admin.TransferTo
+	(*OperateReply)(nil),               // 51: flotilla.admin.OperateReply
+	(*ScatterProgress)(nil),            // 52: flotilla.admin.ScatterProgress
+	(*Operator)(nil),                   // 53: flotilla.admin.Operator
+	(*OperatorsRequest)(nil),           // 54: flotilla.admin.OperatorsRequest
+	(*OperatorsReply)(nil),             // 55: flotilla.admin.OperatorsReply
+	(*ExplainRequest)(nil),             // 56: flotilla.admin.ExplainRequest
+	(*ExplainReply)(nil),               // 57: flotilla.admin.ExplainReply
+	(*PauseRequest)(nil),               // 58: flotilla.admin.PauseRequest
+	(*PauseReply)(nil),                 // 59: flotilla.admin.PauseReply
+	(*GetRulesRequest)(nil),            // 60: flotilla.admin.GetRulesRequest
+	(*GetRulesReply)(nil),              // 61: flotilla.admin.GetRulesReply
+	(*SetRulesRequest)(nil),            // 62: flotilla.admin.SetRulesRequest
+	(*SetRulesReply)(nil),              // 63: flotilla.admin.SetRulesReply
+	(*AppliedRequest)(nil),             // 64: flotilla.admin.AppliedRequest
+	(*AppliedReply)(nil),               // 65: flotilla.admin.AppliedReply
+	(*HeldRequest)(nil),                // 66: flotilla.admin.HeldRequest
+	(*HeldReply)(nil),                  // 67: flotilla.admin.HeldReply
+	(*ContestReply)(nil),               // 68: flotilla.admin.ContestReply
+	(*ClaimRequest)(nil),               // 69: flotilla.admin.ClaimRequest
+	(*ClaimReply)(nil),                 // 70: flotilla.admin.ClaimReply
+	(*RangeCopy)(nil),                  // 71: flotilla.admin.RangeCopy
+	(*CopiesRequest)(nil),              // 72: flotilla.admin.CopiesRequest
+	(*CopiesReply)(nil),                // 73: flotilla.admin.CopiesReply
+	(*ReadCopyRequest)(nil),            // 74: flotilla.admin.ReadCopyRequest
+	(*CopyIntent)(nil),                 // 75: flotilla.admin.CopyIntent
+	(*CopyRow)(nil),                    // 76: flotilla.admin.CopyRow
+	(*ReadCopyReply)(nil),              // 77: flotilla.admin.ReadCopyReply
+	(*SettleRequest)(nil),              // 78: flotilla.admin.SettleRequest
+	(*SettleAbove)(nil),                // 79: flotilla.admin.SettleAbove
+	(*CopyName)(nil),                   // 80: flotilla.admin.CopyName
+	(*SettleReply)(nil),                // 81: flotilla.admin.SettleReply
+	(*RevokedKeysRequest)(nil),         // 82: flotilla.admin.RevokedKeysRequest
+	(*RevokedKeysReply)(nil),           // 83: flotilla.admin.RevokedKeysReply
+	(*metapb.AccessList)(nil),          // 84: flotilla.meta.AccessList
+	(*metapb.AccessGrant)(nil),         // 85: flotilla.meta.AccessGrant
+	(*metapb.AccessToken)(nil),         // 86: flotilla.meta.AccessToken
+	(*metapb.KeyspaceGrant)(nil),       // 87: flotilla.meta.KeyspaceGrant
+	(*metapb.NodeDescriptor)(nil),      // 88: flotilla.meta.NodeDescriptor
+	(metapb.NodeStanding)(0),           // 89: flotilla.meta.NodeStanding
+	(*metapb.Dormancy)(nil),            // 90: flotilla.meta.Dormancy
+	(*metapb.Contest)(nil),             // 91: flotilla.meta.Contest
+	(*BackupStatus)(nil),               // 92: flotilla.admin.BackupStatus
+	(*RestoreStatus)(nil),              // 93: flotilla.admin.RestoreStatus
+	(*ModeStatus)(nil),                 // 94: flotilla.admin.ModeStatus
+	(*PrefixUsage)(nil),                // 95: flotilla.admin.PrefixUsage
+	(*metapb.RangeDescriptor)(nil),     // 96: flotilla.meta.RangeDescriptor
+	(*metapb.RangeStats)(nil),          // 97: flotilla.meta.RangeStats
+	(*metapb.Replica)(nil),             // 98: flotilla.meta.Replica
+	(*metapb.Beginning)(nil),           // 99: flotilla.meta.Beginning
+	(*metapb.PlacementSettings)(nil),   // 100: flotilla.meta.PlacementSettings
+	(*metapb.RuleSet)(nil),             // 101: flotilla.meta.RuleSet
+	(*metapb.RangeMode)(nil),           // 102: flotilla.meta.RangeMode
+	(*metapb.NodeReport)(nil),          // 103: flotilla.meta.NodeReport
+	(*metapb.CompareMarksRequest)(nil), // 104: flotilla.meta.CompareMarksRequest
+	(*metapb.NodeReportReply)(nil),     // 105: flotilla.meta.NodeReportReply
+	(*metapb.CompareMarksReply)(nil),   // 106: flotilla.meta.CompareMarksReply
 }
 var file_proto_adminpb_admin_proto_depIdxs = []int32{
-	82,  // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
-	3,   // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
-	83,  // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
-	83,  // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
-	84,  // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
-	85,  // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	85,  // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
-	9,   // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
-	86,  // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
-	10,  // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
-	87,  // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
-	12,  // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
-	88,  // 12: flotilla.admin.NodeStatus.dormancy:type_name -> flotilla.meta.Dormancy
-	11,  // 13: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
-	89,  // 14: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
-	90,  // 15: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
-	91,  // 16: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
-	92,  // 17: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
-	16,  // 18: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
-	15,  // 19: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
-	14,  // 20: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
-	93,  // 21: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
-	94,  // 22: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	95,  // 23: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
-	18,  // 24: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
-	86,  // 25: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	23,  // 26: flotilla.admin.ListRangesRequest.search:type_name -> flotilla.admin.RangeSearch
-	18,  // 27: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
-	24,  // 28: flotilla.admin.ListRangesReply.tally:type_name -> flotilla.admin.RangeTally
-	22,  // 29: flotilla.admin.ListRangesReply.folded:type_name -> flotilla.admin.FoldedRanges
-	25,  // 30: flotilla.admin.RangeTally.sets:type_name -> flotilla.admin.ReplicaSetCount
-	96,  // 31: flotilla.admin.ReplicaSetCount.replicas:type_name -> flotilla.meta.Replica
-	18,  // 32: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
-	27,  // 33: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
-	94,  // 34: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
-	94,  // 35: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
-	86,  // 36: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
-	97,  // 37: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
-	86,  // 38: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
-	94,  // 39: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
-	97,  // 40: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
-	87,  // 41: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
-	42,  // 42: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
-	42,  // 43: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
-	11,  // 44: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
-	42,  // 45: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
-	45,  // 46: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
-	46,  // 47: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
-	47,  // 48: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
-	48,  // 49: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
-	51,  // 50: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
-	50,  // 51: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	51,  // 52: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
-	50,  // 53: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
-	18,  // 54: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
-	98,  // 55: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
-	99,  // 56: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	99,  // 57: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
-	99,  // 58: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
-	95,  // 59: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
-	94,  // 60: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
-	18,  // 61: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
-	27,  // 62: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
-	89,  // 63: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
-	100, // 64: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
-	69,  // 65: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
-	74,  // 66: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
-	73,  // 67: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
-	78,  // 68: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
-	77,  // 69: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
-	100, // 70: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
-	8,   // 71: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
-	17,  // 72: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
-	20,  // 73: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
-	26,  // 74: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
-	29,  // 75: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
-	31,  // 76: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
-	39,  // 77: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
-	41,  // 78: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
-	44,  // 79: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
-	52,  // 80: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
-	54,  // 81: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
-	56,  // 82: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
-	58,  // 83: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
-	60,  // 84: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
-	70,  // 85: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
-	72,  // 86: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
-	76,  // 87: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
-	33,  // 88: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
-	101, // 89: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
-	37,  // 90: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
-	35,  // 91: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
-	64,  // 92: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
-	62,  // 93: flotilla.admin.Rollout.Applied:input_type -> flotilla.admin.AppliedRequest
-	102, // 94: flotilla.admin.Marks.Compare:input_type -> flotilla.meta.CompareMarksRequest
-	89,  // 95: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
-	67,  // 96: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
-	0,   // 97: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
-	2,   // 98: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
-	4,   // 99: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
-	80,  // 100: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
-	6,   // 101: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
-	13,  // 102: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
-	19,  // 103: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
-	21,  // 104: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
-	28,  // 105: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
-	30,  // 106: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
-	32,  // 107: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
-	40,  // 108: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
-	43,  // 109: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
-	49,  // 110: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
-	53,  // 111: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
-	55,  // 112: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
-	57,  // 113: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
-	59,  // 114: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
-	61,  // 115: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
-	71,  // 116: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
-	75,  // 117: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
-	79,  // 118: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
-	34,  // 119: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
-	103, // 120: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
-	38,  // 121: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
-	36,  // 122: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
-	65,  // 123: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
-	63,  // 124: flotilla.admin.Rollout.Applied:output_type -> flotilla.admin.AppliedReply
-	104, // 125: flotilla.admin.Marks.Compare:output_type -> flotilla.meta.CompareMarksReply
-	66,  // 126: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
-	68,  // 127: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
-	1,   // 128: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
-	1,   // 129: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
-	5,   // 130: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
-	81,  // 131: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
-	7,   // 132: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
-	102, // [102:133] is the sub-list for method output_type
-	71,  // [71:102] is the sub-list for method input_type
+	84,  // 0: flotilla.admin.ShowAccessReply.list:type_name -> flotilla.meta.AccessList
+	5,   // 1: flotilla.admin.ChangeAccessRequest.changes:type_name -> flotilla.admin.AccessChange
+	85,  // 2: flotilla.admin.AccessChange.grant:type_name -> flotilla.meta.AccessGrant
+	85,  // 3: flotilla.admin.AccessChange.revoke:type_name -> flotilla.meta.AccessGrant
+	86,  // 4: flotilla.admin.AccessChange.add_token:type_name -> flotilla.meta.AccessToken
+	87,  // 5: flotilla.admin.AccessChange.grant_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	87,  // 6: flotilla.admin.AccessChange.revoke_keyspace:type_name -> flotilla.meta.KeyspaceGrant
+	11,  // 7: flotilla.admin.NodeSupport.pairs:type_name -> flotilla.admin.SupportPair
+	88,  // 8: flotilla.admin.NodeStatus.node:type_name -> flotilla.meta.NodeDescriptor
+	12,  // 9: flotilla.admin.NodeStatus.support:type_name -> flotilla.admin.NodeSupport
+	89,  // 10: flotilla.admin.NodeStatus.standing:type_name -> flotilla.meta.NodeStanding
+	14,  // 11: flotilla.admin.NodeStatus.alarms:type_name -> flotilla.admin.Alarm
+	90,  // 12: flotilla.admin.NodeStatus.dormancy:type_name -> flotilla.meta.Dormancy
+	13,  // 13: flotilla.admin.StatusReply.nodes:type_name -> flotilla.admin.NodeStatus
+	91,  // 14: flotilla.admin.StatusReply.contests:type_name -> flotilla.meta.Contest
+	92,  // 15: flotilla.admin.StatusReply.backups:type_name -> flotilla.admin.BackupStatus
+	93,  // 16: flotilla.admin.StatusReply.restores:type_name -> flotilla.admin.RestoreStatus
+	94,  // 17: flotilla.admin.StatusReply.mode:type_name -> flotilla.admin.ModeStatus
+	18,  // 18: flotilla.admin.StatusReply.problem_kinds:type_name -> flotilla.admin.ProblemKind
+	17,  // 19: flotilla.admin.StatusReply.movements:type_name -> flotilla.admin.Movement
+	16,  // 20: flotilla.admin.StatusReply.held_history:type_name -> flotilla.admin.HeldHistory
+	95,  // 21: flotilla.admin.StatusReply.nearly_full:type_name -> flotilla.admin.PrefixUsage
+	96,  // 22: flotilla.admin.RangeInfo.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	97,  // 23: flotilla.admin.RangeInfo.stats:type_name -> flotilla.meta.RangeStats
+	20,  // 24: flotilla.admin.LookupReply.ranges:type_name -> flotilla.admin.RangeInfo
+	88,  // 25: flotilla.admin.LookupReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	25,  // 26: flotilla.admin.ListRangesRequest.search:type_name -> flotilla.admin.RangeSearch
+	20,  // 27: flotilla.admin.ListRangesReply.ranges:type_name -> flotilla.admin.RangeInfo
+	26,  // 28: flotilla.admin.ListRangesReply.tally:type_name -> flotilla.admin.RangeTally
+	24,  // 29: flotilla.admin.ListRangesReply.folded:type_name -> flotilla.admin.FoldedRanges
+	27,  // 30: flotilla.admin.RangeTally.sets:type_name -> flotilla.admin.ReplicaSetCount
+	98,  // 31: flotilla.admin.ReplicaSetCount.replicas:type_name -> flotilla.meta.Replica
+	20,  // 32: flotilla.admin.ShowRangeReply.range:type_name -> flotilla.admin.RangeInfo
+	29,  // 33: flotilla.admin.ShowRangeReply.replicas:type_name -> flotilla.admin.ReplicaInfo
+	96,  // 34: flotilla.admin.SplitRangeReply.left:type_name -> flotilla.meta.RangeDescriptor
+	96,  // 35: flotilla.admin.SplitRangeReply.right:type_name -> flotilla.meta.RangeDescriptor
+	88,  // 36: flotilla.admin.JoinRequest.node:type_name -> flotilla.meta.NodeDescriptor
+	99,  // 37: flotilla.admin.JoinRequest.beginnings:type_name -> flotilla.meta.Beginning
+	88,  // 38: flotilla.admin.JoinReply.nodes:type_name -> flotilla.meta.NodeDescriptor
+	96,  // 39: flotilla.admin.JoinReply.system_range:type_name -> flotilla.meta.RangeDescriptor
+	99,  // 40: flotilla.admin.JoinReply.beginnings:type_name -> flotilla.meta.Beginning
+	89,  // 41: flotilla.admin.SetStandingRequest.standing:type_name -> flotilla.meta.NodeStanding
+	44,  // 42: flotilla.admin.SetStandingReply.node:type_name -> flotilla.admin.NodeProgress
+	44,  // 43: flotilla.admin.SetStandingReply.nodes:type_name -> flotilla.admin.NodeProgress
+	13,  // 44: flotilla.admin.NodeProgress.status:type_name -> flotilla.admin.NodeStatus
+	44,  // 45: flotilla.admin.NodesReply.nodes:type_name -> flotilla.admin.NodeProgress
+	47,  // 46: flotilla.admin.OperateRequest.merge:type_name -> flotilla.admin.MergeWith
+	48,  // 47: flotilla.admin.OperateRequest.relocate:type_name -> flotilla.admin.Relocate
+	49,  // 48: flotilla.admin.OperateRequest.scatter:type_name -> flotilla.admin.Scatter
+	50,  // 49: flotilla.admin.OperateRequest.transfer:type_name -> flotilla.admin.TransferTo
+	53,  // 50: flotilla.admin.OperateReply.operators:type_name -> flotilla.admin.Operator
+	52,  // 51: flotilla.admin.OperateReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	53,  // 52: flotilla.admin.OperatorsReply.operators:type_name -> flotilla.admin.Operator
+	52,  // 53: flotilla.admin.OperatorsReply.scatter:type_name -> flotilla.admin.ScatterProgress
+	20,  // 54: flotilla.admin.ExplainReply.range:type_name -> flotilla.admin.RangeInfo
+	100, // 55: flotilla.admin.PauseReply.settings:type_name -> flotilla.meta.PlacementSettings
+	101, // 56: flotilla.admin.GetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	101, // 57: flotilla.admin.SetRulesRequest.rules:type_name -> flotilla.meta.RuleSet
+	101, // 58: flotilla.admin.SetRulesReply.rules:type_name -> flotilla.meta.RuleSet
+	97,  // 59: flotilla.admin.HeldReply.stats:type_name -> flotilla.meta.RangeStats
+	96,  // 60: flotilla.admin.ClaimRequest.range:type_name -> flotilla.meta.RangeDescriptor
+	20,  // 61: flotilla.admin.RangeCopy.range:type_name -> flotilla.admin.RangeInfo
+	29,  // 62: flotilla.admin.RangeCopy.replica:type_name -> flotilla.admin.ReplicaInfo
+	91,  // 63: flotilla.admin.RangeCopy.contest:type_name -> flotilla.meta.Contest
+	102, // 64: flotilla.admin.RangeCopy.mode:type_name -> flotilla.meta.RangeMode
+	71,  // 65: flotilla.admin.CopiesReply.copies:type_name -> flotilla.admin.RangeCopy
+	76,  // 66: flotilla.admin.ReadCopyReply.rows:type_name -> flotilla.admin.CopyRow
+	75,  // 67: flotilla.admin.ReadCopyReply.intents:type_name -> flotilla.admin.CopyIntent
+	80,  // 68: flotilla.admin.SettleRequest.drop:type_name -> flotilla.admin.CopyName
+	79,  // 69: flotilla.admin.SettleRequest.above:type_name -> flotilla.admin.SettleAbove
+	102, // 70: flotilla.admin.SettleAbove.mode:type_name -> flotilla.meta.RangeMode
+	10,  // 71: flotilla.admin.Admin.Status:input_type -> flotilla.admin.StatusRequest
+	19,  // 72: flotilla.admin.Admin.Lookup:input_type -> flotilla.admin.LookupRequest
+	22,  // 73: flotilla.admin.Admin.ListRanges:input_type -> flotilla.admin.ListRangesRequest
+	28,  // 74: flotilla.admin.Admin.ShowRange:input_type -> flotilla.admin.ShowRangeRequest
+	31,  // 75: flotilla.admin.Admin.SplitRange:input_type -> flotilla.admin.SplitRangeRequest
+	33,  // 76: flotilla.admin.Admin.TransferLeader:input_type -> flotilla.admin.TransferLeaderRequest
+	41,  // 77: flotilla.admin.Admin.SetStanding:input_type -> flotilla.admin.SetStandingRequest
+	43,  // 78: flotilla.admin.Admin.Nodes:input_type -> flotilla.admin.NodesRequest
+	46,  // 79: flotilla.admin.Admin.Operate:input_type -> flotilla.admin.OperateRequest
+	54,  // 80: flotilla.admin.Admin.Operators:input_type -> flotilla.admin.OperatorsRequest
+	56,  // 81: flotilla.admin.Admin.Explain:input_type -> flotilla.admin.ExplainRequest
+	58,  // 82: flotilla.admin.Admin.Pause:input_type -> flotilla.admin.PauseRequest
+	60,  // 83: flotilla.admin.Admin.GetRules:input_type -> flotilla.admin.GetRulesRequest
+	62,  // 84: flotilla.admin.Admin.SetRules:input_type -> flotilla.admin.SetRulesRequest
+	72,  // 85: flotilla.admin.Copies.Copies:input_type -> flotilla.admin.CopiesRequest
+	74,  // 86: flotilla.admin.Copies.ReadCopy:input_type -> flotilla.admin.ReadCopyRequest
+	78,  // 87: flotilla.admin.Copies.Settle:input_type -> flotilla.admin.SettleRequest
+	35,  // 88: flotilla.admin.Control.Join:input_type -> flotilla.admin.JoinRequest
+	103, // 89: flotilla.admin.Control.Report:input_type -> flotilla.meta.NodeReport
+	39,  // 90: flotilla.admin.Control.AllocateRangeIDs:input_type -> flotilla.admin.AllocateRangeIDsRequest
+	37,  // 91: flotilla.admin.Control.Time:input_type -> flotilla.admin.TimeRequest
+	66,  // 92: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
+	64,  // 93: flotilla.admin.Rollout.Applied:input_type -> flotilla.admin.AppliedRequest
+	104, // 94: flotilla.admin.Marks.Compare:input_type -> flotilla.meta.CompareMarksRequest
+	0,   // 95: flotilla.admin.Marks.Campaign:input_type -> flotilla.admin.CampaignRequest
+	91,  // 96: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
+	69,  // 97: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
+	2,   // 98: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
+	4,   // 99: flotilla.admin.Access.ChangeAccess:input_type -> flotilla.admin.ChangeAccessRequest
+	6,   // 100: flotilla.admin.Access.Invite:input_type -> flotilla.admin.InviteRequest
+	82,  // 101: flotilla.admin.Revocations.RevokedKeys:input_type -> flotilla.admin.RevokedKeysRequest
+	8,   // 102: flotilla.admin.Entrance.Certify:input_type -> flotilla.admin.CertifyRequest
+	15,  // 103: flotilla.admin.Admin.Status:output_type -> flotilla.admin.StatusReply
+	21,  // 104: flotilla.admin.Admin.Lookup:output_type -> flotilla.admin.LookupReply
+	23,  // 105: flotilla.admin.Admin.ListRanges:output_type -> flotilla.admin.ListRangesReply
+	30,  // 106: flotilla.admin.Admin.ShowRange:output_type -> flotilla.admin.ShowRangeReply
+	32,  // 107: flotilla.admin.Admin.SplitRange:output_type -> flotilla.admin.SplitRangeReply
+	34,  // 108: flotilla.admin.Admin.TransferLeader:output_type -> flotilla.admin.TransferLeaderReply
+	42,  // 109: flotilla.admin.Admin.SetStanding:output_type -> flotilla.admin.SetStandingReply
+	45,  // 110: flotilla.admin.Admin.Nodes:output_type -> flotilla.admin.NodesReply
+	51,  // 111: flotilla.admin.Admin.Operate:output_type -> flotilla.admin.OperateReply
+	55,  // 112: flotilla.admin.Admin.Operators:output_type -> flotilla.admin.OperatorsReply
+	57,  // 113: flotilla.admin.Admin.Explain:output_type -> flotilla.admin.ExplainReply
+	59,  // 114: flotilla.admin.Admin.Pause:output_type -> flotilla.admin.PauseReply
+	61,  // 115: flotilla.admin.Admin.GetRules:output_type -> flotilla.admin.GetRulesReply
+	63,  // 116: flotilla.admin.Admin.SetRules:output_type -> flotilla.admin.SetRulesReply
+	73,  // 117: flotilla.admin.Copies.Copies:output_type -> flotilla.admin.CopiesReply
+	77,  // 118: flotilla.admin.Copies.ReadCopy:output_type -> flotilla.admin.ReadCopyReply
+	81,  // 119: flotilla.admin.Copies.Settle:output_type -> flotilla.admin.SettleReply
+	36,  // 120: flotilla.admin.Control.Join:output_type -> flotilla.admin.JoinReply
+	105, // 121: flotilla.admin.Control.Report:output_type -> flotilla.meta.NodeReportReply
+	40,  // 122: flotilla.admin.Control.AllocateRangeIDs:output_type -> flotilla.admin.AllocateRangeIDsReply
+	38,  // 123: flotilla.admin.Control.Time:output_type -> flotilla.admin.TimeReply
+	67,  // 124: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
+	65,  // 125: flotilla.admin.Rollout.Applied:output_type -> flotilla.admin.AppliedReply
+	106, // 126: flotilla.admin.Marks.Compare:output_type -> flotilla.meta.CompareMarksReply
+	1,   // 127: flotilla.admin.Marks.Campaign:output_type -> flotilla.admin.CampaignReply
+	68,  // 128: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
+	70,  // 129: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
+	3,   // 130: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
+	3,   // 131: flotilla.admin.Access.ChangeAccess:output_type -> flotilla.admin.ShowAccessReply
+	7,   // 132: flotilla.admin.Access.Invite:output_type -> flotilla.admin.InviteReply
+	83,  // 133: flotilla.admin.Revocations.RevokedKeys:output_type -> flotilla.admin.RevokedKeysReply
+	9,   // 134: flotilla.admin.Entrance.Certify:output_type -> flotilla.admin.CertifyReply
+	103, // [103:135] is the sub-list for method output_type
+	71,  // [71:103] is the sub-list for method input_type
 	71,  // [71:71] is the sub-list for extension type_name
 	71,  // [71:71] is the sub-list for extension extendee
 	0,   // [0:71] is the sub-list for field type_name
@@ -6985,7 +7091,7 @@ func file_proto_adminpb_admin_proto_init() {
 	}
 	file_proto_adminpb_backups_proto_init()
 	file_proto_adminpb_quotas_proto_init()
-	file_proto_adminpb_admin_proto_msgTypes[3].OneofWrappers = []any{
+	file_proto_adminpb_admin_proto_msgTypes[5].OneofWrappers = []any{
 		(*AccessChange_Grant)(nil),
 		(*AccessChange_Revoke)(nil),
 		(*AccessChange_GiveRole)(nil),
@@ -6996,8 +7102,8 @@ func file_proto_adminpb_admin_proto_init() {
 		(*AccessChange_GrantKeyspace)(nil),
 		(*AccessChange_RevokeKeyspace)(nil),
 	}
-	file_proto_adminpb_admin_proto_msgTypes[29].OneofWrappers = []any{}
-	file_proto_adminpb_admin_proto_msgTypes[44].OneofWrappers = []any{
+	file_proto_adminpb_admin_proto_msgTypes[31].OneofWrappers = []any{}
+	file_proto_adminpb_admin_proto_msgTypes[46].OneofWrappers = []any{
 		(*OperateRequest_Merge)(nil),
 		(*OperateRequest_Relocate)(nil),
 		(*OperateRequest_Scatter)(nil),
@@ -7009,7 +7115,7 @@ func file_proto_adminpb_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_adminpb_admin_proto_rawDesc), len(file_proto_adminpb_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   82,
+			NumMessages:   84,
 			NumExtensions: 0,
 			NumServices:   9,
 		},

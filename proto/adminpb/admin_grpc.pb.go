@@ -1198,7 +1198,8 @@ var Rollout_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Marks_Compare_FullMethodName = "/flotilla.admin.Marks/Compare"
+	Marks_Compare_FullMethodName  = "/flotilla.admin.Marks/Compare"
+	Marks_Campaign_FullMethodName = "/flotilla.admin.Marks/Campaign"
 )
 
 // MarksClient is the client API for Marks service.
@@ -1208,6 +1209,8 @@ const (
 // Marks lets a node confirm that its dormant replicas are current. Only nodes may call it.
 type MarksClient interface {
 	Compare(ctx context.Context, in *metapb.CompareMarksRequest, opts ...grpc.CallOption) (*metapb.CompareMarksReply, error)
+	// Campaign asks a node to load a dormant replica and start an election.
+	Campaign(ctx context.Context, in *CampaignRequest, opts ...grpc.CallOption) (*CampaignReply, error)
 }
 
 type marksClient struct {
@@ -1228,6 +1231,16 @@ func (c *marksClient) Compare(ctx context.Context, in *metapb.CompareMarksReques
 	return out, nil
 }
 
+func (c *marksClient) Campaign(ctx context.Context, in *CampaignRequest, opts ...grpc.CallOption) (*CampaignReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CampaignReply)
+	err := c.cc.Invoke(ctx, Marks_Campaign_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // MarksServer is the server API for Marks service.
 // All implementations must embed UnimplementedMarksServer
 // for forward compatibility.
@@ -1235,6 +1248,8 @@ func (c *marksClient) Compare(ctx context.Context, in *metapb.CompareMarksReques
 // Marks lets a node confirm that its dormant replicas are current. Only nodes may call it.
 type MarksServer interface {
 	Compare(context.Context, *metapb.CompareMarksRequest) (*metapb.CompareMarksReply, error)
+	// Campaign asks a node to load a dormant replica and start an election.
+	Campaign(context.Context, *CampaignRequest) (*CampaignReply, error)
 	mustEmbedUnimplementedMarksServer()
 }
 
@@ -1247,6 +1262,9 @@ type UnimplementedMarksServer struct{}
 
 func (UnimplementedMarksServer) Compare(context.Context, *metapb.CompareMarksRequest) (*metapb.CompareMarksReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Compare not implemented")
+}
+func (UnimplementedMarksServer) Campaign(context.Context, *CampaignRequest) (*CampaignReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Campaign not implemented")
 }
 func (UnimplementedMarksServer) mustEmbedUnimplementedMarksServer() {}
 func (UnimplementedMarksServer) testEmbeddedByValue()               {}
@@ -1287,6 +1305,24 @@ func _Marks_Compare_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Marks_Campaign_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CampaignRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MarksServer).Campaign(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Marks_Campaign_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MarksServer).Campaign(ctx, req.(*CampaignRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Marks_ServiceDesc is the grpc.ServiceDesc for Marks service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1297,6 +1333,10 @@ var Marks_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Compare",
 			Handler:    _Marks_Compare_Handler,
+		},
+		{
+			MethodName: "Campaign",
+			Handler:    _Marks_Campaign_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -1694,6 +1694,7 @@ type NodeReport struct {
 	WithMarks     bool      `protobuf:"varint,35,opt,name=with_marks,json=withMarks,proto3" json:"with_marks,omitempty"` // this full report also lists all dormant replicas
 	AllMarks      [][]byte  `protobuf:"bytes,36,rep,name=all_marks,json=allMarks,proto3" json:"all_marks,omitempty"`     // its next page of them
 	Dormancy      *Dormancy `protobuf:"bytes,37,opt,name=dormancy,proto3" json:"dormancy,omitempty"`
+	RulesVersion  *uint64   `protobuf:"varint,38,opt,name=rules_version,json=rulesVersion,proto3,oneof" json:"rules_version,omitempty"` // of the node's placement rules; absent: it needs none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1922,6 +1923,13 @@ func (x *NodeReport) GetDormancy() *Dormancy {
 		return x.Dormancy
 	}
 	return nil
+}
+
+func (x *NodeReport) GetRulesVersion() uint64 {
+	if x != nil && x.RulesVersion != nil {
+		return *x.RulesVersion
+	}
+	return 0
 }
 
 // Dormancy describes how many of a node's replicas are in memory.
@@ -2321,14 +2329,15 @@ type NodeReportReply struct {
 	Access         *AccessList   `protobuf:"bytes,11,opt,name=access,proto3" json:"access,omitempty"`                                       // absent if the node's list is current
 	// The oldest backup checkpoint that holds back garbage collection, or 0. Absent if the driver
 	// has not read the backup records yet.
-	BackupCheckpoint *uint64      `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
-	Offline          bool         `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"`                      // the cluster's mode; valid only together with backup_checkpoint
-	Holds            []*ScanHold  `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`                           // of all nodes
-	Quotas           *QuotaStates `protobuf:"bytes,15,opt,name=quotas,proto3" json:"quotas,omitempty"`                         // absent if the driver has not read the quotas yet
-	WantMarks        bool         `protobuf:"varint,16,opt,name=want_marks,json=wantMarks,proto3" json:"want_marks,omitempty"` // the full report must list the dormant replicas too
-	Wake             []uint64     `protobuf:"varint,17,rep,packed,name=wake,proto3" json:"wake,omitempty"`                     // ranges whose dormant replicas must hold an election
-	Predecessors     []uint64     `protobuf:"fixed64,18,rep,packed,name=predecessors,proto3" json:"predecessors,omitempty"`    // of ModeRecord; valid only together with backup_checkpoint
-	Standby          bool         `protobuf:"varint,19,opt,name=standby,proto3" json:"standby,omitempty"`                      // likewise
+	BackupCheckpoint *uint64       `protobuf:"varint,12,opt,name=backup_checkpoint,json=backupCheckpoint,proto3,oneof" json:"backup_checkpoint,omitempty"`
+	Offline          bool          `protobuf:"varint,13,opt,name=offline,proto3" json:"offline,omitempty"`                              // the cluster's mode; valid only together with backup_checkpoint
+	Holds            []*ScanHold   `protobuf:"bytes,14,rep,name=holds,proto3" json:"holds,omitempty"`                                   // of all nodes
+	Quotas           *QuotaStates  `protobuf:"bytes,15,opt,name=quotas,proto3" json:"quotas,omitempty"`                                 // absent if the driver has not read the quotas yet
+	WantMarks        bool          `protobuf:"varint,16,opt,name=want_marks,json=wantMarks,proto3" json:"want_marks,omitempty"`         // the full report must list the dormant replicas too
+	Wake             []uint64      `protobuf:"varint,17,rep,packed,name=wake,proto3" json:"wake,omitempty"`                             // ranges whose dormant replicas must hold an election
+	Predecessors     []uint64      `protobuf:"fixed64,18,rep,packed,name=predecessors,proto3" json:"predecessors,omitempty"`            // of ModeRecord; valid only together with backup_checkpoint
+	Standby          bool          `protobuf:"varint,19,opt,name=standby,proto3" json:"standby,omitempty"`                              // likewise
+	LeaderPolicy     *LeaderPolicy `protobuf:"bytes,20,opt,name=leader_policy,json=leaderPolicy,proto3" json:"leader_policy,omitempty"` // absent if the driver has not read the registry yet
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2489,6 +2498,66 @@ func (x *NodeReportReply) GetStandby() bool {
 	return false
 }
 
+func (x *NodeReportReply) GetLeaderPolicy() *LeaderPolicy {
+	if x != nil {
+		return x.LeaderPolicy
+	}
+	return nil
+}
+
+// LeaderPolicy tells a node which voter should campaign when a dormant range is woken.
+type LeaderPolicy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	UnfitNodes    []uint64               `protobuf:"varint,1,rep,packed,name=unfit_nodes,json=unfitNodes,proto3" json:"unfit_nodes,omitempty"` // the nodes from which the driver moves all leaders
+	Rules         *RuleSet               `protobuf:"bytes,2,opt,name=rules,proto3" json:"rules,omitempty"`                                     // absent if the node's rules are current
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaderPolicy) Reset() {
+	*x = LeaderPolicy{}
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaderPolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaderPolicy) ProtoMessage() {}
+
+func (x *LeaderPolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaderPolicy.ProtoReflect.Descriptor instead.
+func (*LeaderPolicy) Descriptor() ([]byte, []int) {
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *LeaderPolicy) GetUnfitNodes() []uint64 {
+	if x != nil {
+		return x.UnfitNodes
+	}
+	return nil
+}
+
+func (x *LeaderPolicy) GetRules() *RuleSet {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
 // QuotaSet holds all quotas. It is stored in the system range.
 type QuotaSet struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2499,7 +2568,7 @@ type QuotaSet struct {
 
 func (x *QuotaSet) Reset() {
 	*x = QuotaSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2511,7 +2580,7 @@ func (x *QuotaSet) String() string {
 func (*QuotaSet) ProtoMessage() {}
 
 func (x *QuotaSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[22]
+	mi := &file_proto_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2524,7 +2593,7 @@ func (x *QuotaSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaSet.ProtoReflect.Descriptor instead.
 func (*QuotaSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *QuotaSet) GetQuotas() []*Quota {
@@ -2544,7 +2613,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2556,7 +2625,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[23]
+	mi := &file_proto_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2569,7 +2638,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Quota) GetPrefix() []byte {
@@ -2599,7 +2668,7 @@ type QuotaStates struct {
 
 func (x *QuotaStates) Reset() {
 	*x = QuotaStates{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2611,7 +2680,7 @@ func (x *QuotaStates) String() string {
 func (*QuotaStates) ProtoMessage() {}
 
 func (x *QuotaStates) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[24]
+	mi := &file_proto_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2624,7 +2693,7 @@ func (x *QuotaStates) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaStates.ProtoReflect.Descriptor instead.
 func (*QuotaStates) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *QuotaStates) GetPrefixes() []*QuotaState {
@@ -2653,7 +2722,7 @@ type QuotaState struct {
 
 func (x *QuotaState) Reset() {
 	*x = QuotaState{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2665,7 +2734,7 @@ func (x *QuotaState) String() string {
 func (*QuotaState) ProtoMessage() {}
 
 func (x *QuotaState) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[25]
+	mi := &file_proto_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2678,7 +2747,7 @@ func (x *QuotaState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QuotaState.ProtoReflect.Descriptor instead.
 func (*QuotaState) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *QuotaState) GetPrefix() []byte {
@@ -2721,7 +2790,7 @@ type AccessList struct {
 
 func (x *AccessList) Reset() {
 	*x = AccessList{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2733,7 +2802,7 @@ func (x *AccessList) String() string {
 func (*AccessList) ProtoMessage() {}
 
 func (x *AccessList) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[26]
+	mi := &file_proto_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2746,7 +2815,7 @@ func (x *AccessList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessList.ProtoReflect.Descriptor instead.
 func (*AccessList) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AccessList) GetVersion() uint64 {
@@ -2777,7 +2846,7 @@ type AccessEntry struct {
 
 func (x *AccessEntry) Reset() {
 	*x = AccessEntry{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2789,7 +2858,7 @@ func (x *AccessEntry) String() string {
 func (*AccessEntry) ProtoMessage() {}
 
 func (x *AccessEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[27]
+	mi := &file_proto_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2802,7 +2871,7 @@ func (x *AccessEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessEntry.ProtoReflect.Descriptor instead.
 func (*AccessEntry) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *AccessEntry) GetName() string {
@@ -2850,7 +2919,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2862,7 +2931,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[28]
+	mi := &file_proto_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2875,7 +2944,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *AccessGrant) GetPrefix() []byte {
@@ -2902,7 +2971,7 @@ type KeyspaceGrant struct {
 
 func (x *KeyspaceGrant) Reset() {
 	*x = KeyspaceGrant{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2914,7 +2983,7 @@ func (x *KeyspaceGrant) String() string {
 func (*KeyspaceGrant) ProtoMessage() {}
 
 func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[29]
+	mi := &file_proto_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2927,7 +2996,7 @@ func (x *KeyspaceGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceGrant.ProtoReflect.Descriptor instead.
 func (*KeyspaceGrant) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *KeyspaceGrant) GetKeyspace() string {
@@ -2954,7 +3023,7 @@ type AccessToken struct {
 
 func (x *AccessToken) Reset() {
 	*x = AccessToken{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2966,7 +3035,7 @@ func (x *AccessToken) String() string {
 func (*AccessToken) ProtoMessage() {}
 
 func (x *AccessToken) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[30]
+	mi := &file_proto_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2979,7 +3048,7 @@ func (x *AccessToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessToken.ProtoReflect.Descriptor instead.
 func (*AccessToken) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *AccessToken) GetHash() []byte {
@@ -3017,7 +3086,7 @@ type Order struct {
 
 func (x *Order) Reset() {
 	*x = Order{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[31]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3029,7 +3098,7 @@ func (x *Order) String() string {
 func (*Order) ProtoMessage() {}
 
 func (x *Order) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[31]
+	mi := &file_proto_metapb_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3042,7 +3111,7 @@ func (x *Order) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Order.ProtoReflect.Descriptor instead.
 func (*Order) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{31}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Order) GetRangeId() uint64 {
@@ -3137,7 +3206,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[32]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3149,7 +3218,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[32]
+	mi := &file_proto_metapb_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3162,7 +3231,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{32}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Rule) GetName() string {
@@ -3255,7 +3324,7 @@ type KeyspaceSettings struct {
 
 func (x *KeyspaceSettings) Reset() {
 	*x = KeyspaceSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[33]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3267,7 +3336,7 @@ func (x *KeyspaceSettings) String() string {
 func (*KeyspaceSettings) ProtoMessage() {}
 
 func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[33]
+	mi := &file_proto_metapb_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3280,7 +3349,7 @@ func (x *KeyspaceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceSettings.ProtoReflect.Descriptor instead.
 func (*KeyspaceSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{33}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *KeyspaceSettings) GetQuotaBytes() int64 {
@@ -3358,7 +3427,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[34]
+	mi := &file_proto_metapb_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3370,7 +3439,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[34]
+	mi := &file_proto_metapb_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3383,7 +3452,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{34}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RuleSet) GetVersion() uint64 {
@@ -3411,7 +3480,7 @@ type PlacementSettings struct {
 
 func (x *PlacementSettings) Reset() {
 	*x = PlacementSettings{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[35]
+	mi := &file_proto_metapb_meta_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3423,7 +3492,7 @@ func (x *PlacementSettings) String() string {
 func (*PlacementSettings) ProtoMessage() {}
 
 func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[35]
+	mi := &file_proto_metapb_meta_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3436,7 +3505,7 @@ func (x *PlacementSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementSettings.ProtoReflect.Descriptor instead.
 func (*PlacementSettings) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{35}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PlacementSettings) GetPaused() bool {
@@ -3481,7 +3550,7 @@ type Hello struct {
 
 func (x *Hello) Reset() {
 	*x = Hello{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[36]
+	mi := &file_proto_metapb_meta_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3493,7 +3562,7 @@ func (x *Hello) String() string {
 func (*Hello) ProtoMessage() {}
 
 func (x *Hello) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[36]
+	mi := &file_proto_metapb_meta_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3506,7 +3575,7 @@ func (x *Hello) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Hello.ProtoReflect.Descriptor instead.
 func (*Hello) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{36}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Hello) GetProtocolMin() uint32 {
@@ -3612,7 +3681,7 @@ type Beginning struct {
 
 func (x *Beginning) Reset() {
 	*x = Beginning{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[37]
+	mi := &file_proto_metapb_meta_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3624,7 +3693,7 @@ func (x *Beginning) String() string {
 func (*Beginning) ProtoMessage() {}
 
 func (x *Beginning) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[37]
+	mi := &file_proto_metapb_meta_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3637,7 +3706,7 @@ func (x *Beginning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Beginning.ProtoReflect.Descriptor instead.
 func (*Beginning) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{37}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Beginning) GetLife() uint64 {
@@ -3684,7 +3753,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_proto_metapb_meta_proto_msgTypes[38]
+	mi := &file_proto_metapb_meta_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3696,7 +3765,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_metapb_meta_proto_msgTypes[38]
+	mi := &file_proto_metapb_meta_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3709,7 +3778,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{38}
+	return file_proto_metapb_meta_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SnapshotHeader) GetRangeId() uint64 {
@@ -3935,7 +4004,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"ReplicaLag\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xe3\a\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\x9f\b\n" +
 	"\n" +
 	"NodeReport\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.flotilla.meta.NodeDescriptorR\x04node\x12\x12\n" +
@@ -3971,8 +4040,10 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"with_marks\x18# \x01(\bR\twithMarks\x12\x1b\n" +
 	"\tall_marks\x18$ \x03(\fR\ballMarks\x123\n" +
-	"\bdormancy\x18% \x01(\v2\x17.flotilla.meta.DormancyR\bdormancyB\x11\n" +
-	"\x0f_access_version\"\x9b\x01\n" +
+	"\bdormancy\x18% \x01(\v2\x17.flotilla.meta.DormancyR\bdormancy\x12(\n" +
+	"\rrules_version\x18& \x01(\x04H\x01R\frulesVersion\x88\x01\x01B\x11\n" +
+	"\x0f_access_versionB\x10\n" +
+	"\x0e_rules_version\"\x9b\x01\n" +
 	"\bDormancy\x12\x16\n" +
 	"\x06loaded\x18\x01 \x01(\rR\x06loaded\x12\x18\n" +
 	"\adormant\x18\x02 \x01(\rR\adormant\x12\x14\n" +
@@ -4003,7 +4074,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"ttl_millis\x18\x01 \x01(\x04R\tttlMillis\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\aprocess\x18\x03 \x01(\tR\aprocess\x12\x14\n" +
-	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xa4\x06\n" +
+	"\x05owner\x18\x04 \x01(\tR\x05owner\"\xe6\x06\n" +
 	"\x0fNodeReportReply\x12\x1b\n" +
 	"\twant_full\x18\x01 \x01(\bR\bwantFull\x12,\n" +
 	"\x06orders\x18\x02 \x03(\v2\x14.flotilla.meta.OrderR\x06orders\x123\n" +
@@ -4024,9 +4095,14 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"want_marks\x18\x10 \x01(\bR\twantMarks\x12\x12\n" +
 	"\x04wake\x18\x11 \x03(\x04R\x04wake\x12\"\n" +
 	"\fpredecessors\x18\x12 \x03(\x06R\fpredecessors\x12\x18\n" +
-	"\astandby\x18\x13 \x01(\bR\astandbyB\v\n" +
+	"\astandby\x18\x13 \x01(\bR\astandby\x12@\n" +
+	"\rleader_policy\x18\x14 \x01(\v2\x1b.flotilla.meta.LeaderPolicyR\fleaderPolicyB\v\n" +
 	"\t_standingB\x14\n" +
-	"\x12_backup_checkpoint\"8\n" +
+	"\x12_backup_checkpoint\"]\n" +
+	"\fLeaderPolicy\x12\x1f\n" +
+	"\vunfit_nodes\x18\x01 \x03(\x04R\n" +
+	"unfitNodes\x12,\n" +
+	"\x05rules\x18\x02 \x01(\v2\x16.flotilla.meta.RuleSetR\x05rules\"8\n" +
 	"\bQuotaSet\x12,\n" +
 	"\x06quotas\x18\x01 \x03(\v2\x14.flotilla.meta.QuotaR\x06quotas\"@\n" +
 	"\x05Quota\x12\x16\n" +
@@ -4195,7 +4271,7 @@ func file_proto_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_proto_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_proto_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),            // 0: flotilla.meta.ReplicaRole
 	(MergePhase)(0),             // 1: flotilla.meta.MergePhase
@@ -4224,23 +4300,24 @@ var file_proto_metapb_meta_proto_goTypes = []any{
 	(*ScanHold)(nil),            // 24: flotilla.meta.ScanHold
 	(*Session)(nil),             // 25: flotilla.meta.Session
 	(*NodeReportReply)(nil),     // 26: flotilla.meta.NodeReportReply
-	(*QuotaSet)(nil),            // 27: flotilla.meta.QuotaSet
-	(*Quota)(nil),               // 28: flotilla.meta.Quota
-	(*QuotaStates)(nil),         // 29: flotilla.meta.QuotaStates
-	(*QuotaState)(nil),          // 30: flotilla.meta.QuotaState
-	(*AccessList)(nil),          // 31: flotilla.meta.AccessList
-	(*AccessEntry)(nil),         // 32: flotilla.meta.AccessEntry
-	(*AccessGrant)(nil),         // 33: flotilla.meta.AccessGrant
-	(*KeyspaceGrant)(nil),       // 34: flotilla.meta.KeyspaceGrant
-	(*AccessToken)(nil),         // 35: flotilla.meta.AccessToken
-	(*Order)(nil),               // 36: flotilla.meta.Order
-	(*Rule)(nil),                // 37: flotilla.meta.Rule
-	(*KeyspaceSettings)(nil),    // 38: flotilla.meta.KeyspaceSettings
-	(*RuleSet)(nil),             // 39: flotilla.meta.RuleSet
-	(*PlacementSettings)(nil),   // 40: flotilla.meta.PlacementSettings
-	(*Hello)(nil),               // 41: flotilla.meta.Hello
-	(*Beginning)(nil),           // 42: flotilla.meta.Beginning
-	(*SnapshotHeader)(nil),      // 43: flotilla.meta.SnapshotHeader
+	(*LeaderPolicy)(nil),        // 27: flotilla.meta.LeaderPolicy
+	(*QuotaSet)(nil),            // 28: flotilla.meta.QuotaSet
+	(*Quota)(nil),               // 29: flotilla.meta.Quota
+	(*QuotaStates)(nil),         // 30: flotilla.meta.QuotaStates
+	(*QuotaState)(nil),          // 31: flotilla.meta.QuotaState
+	(*AccessList)(nil),          // 32: flotilla.meta.AccessList
+	(*AccessEntry)(nil),         // 33: flotilla.meta.AccessEntry
+	(*AccessGrant)(nil),         // 34: flotilla.meta.AccessGrant
+	(*KeyspaceGrant)(nil),       // 35: flotilla.meta.KeyspaceGrant
+	(*AccessToken)(nil),         // 36: flotilla.meta.AccessToken
+	(*Order)(nil),               // 37: flotilla.meta.Order
+	(*Rule)(nil),                // 38: flotilla.meta.Rule
+	(*KeyspaceSettings)(nil),    // 39: flotilla.meta.KeyspaceSettings
+	(*RuleSet)(nil),             // 40: flotilla.meta.RuleSet
+	(*PlacementSettings)(nil),   // 41: flotilla.meta.PlacementSettings
+	(*Hello)(nil),               // 42: flotilla.meta.Hello
+	(*Beginning)(nil),           // 43: flotilla.meta.Beginning
+	(*SnapshotHeader)(nil),      // 44: flotilla.meta.SnapshotHeader
 }
 var file_proto_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: flotilla.meta.Replica.role:type_name -> flotilla.meta.ReplicaRole
@@ -4261,34 +4338,36 @@ var file_proto_metapb_meta_proto_depIdxs = []int32{
 	19, // 15: flotilla.meta.RangeFact.behind:type_name -> flotilla.meta.ReplicaLag
 	17, // 16: flotilla.meta.NodeReport.node:type_name -> flotilla.meta.NodeDescriptor
 	18, // 17: flotilla.meta.NodeReport.facts:type_name -> flotilla.meta.RangeFact
-	42, // 18: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
+	43, // 18: flotilla.meta.NodeReport.beginnings:type_name -> flotilla.meta.Beginning
 	24, // 19: flotilla.meta.NodeReport.holds:type_name -> flotilla.meta.ScanHold
 	21, // 20: flotilla.meta.NodeReport.dormancy:type_name -> flotilla.meta.Dormancy
-	36, // 21: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
+	37, // 21: flotilla.meta.NodeReportReply.orders:type_name -> flotilla.meta.Order
 	17, // 22: flotilla.meta.NodeReportReply.nodes:type_name -> flotilla.meta.NodeDescriptor
 	6,  // 23: flotilla.meta.NodeReportReply.system_range:type_name -> flotilla.meta.RangeDescriptor
 	4,  // 24: flotilla.meta.NodeReportReply.standing:type_name -> flotilla.meta.NodeStanding
-	31, // 25: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
+	32, // 25: flotilla.meta.NodeReportReply.access:type_name -> flotilla.meta.AccessList
 	24, // 26: flotilla.meta.NodeReportReply.holds:type_name -> flotilla.meta.ScanHold
-	29, // 27: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
-	28, // 28: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
-	30, // 29: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
-	30, // 30: flotilla.meta.QuotaStates.short_history:type_name -> flotilla.meta.QuotaState
-	32, // 31: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
-	33, // 32: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
-	35, // 33: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
-	34, // 34: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
-	3,  // 35: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
-	37, // 36: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
-	42, // 37: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
-	6,  // 38: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
-	13, // 39: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
-	8,  // 40: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
-	41, // [41:41] is the sub-list for method output_type
-	41, // [41:41] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	30, // 27: flotilla.meta.NodeReportReply.quotas:type_name -> flotilla.meta.QuotaStates
+	27, // 28: flotilla.meta.NodeReportReply.leader_policy:type_name -> flotilla.meta.LeaderPolicy
+	40, // 29: flotilla.meta.LeaderPolicy.rules:type_name -> flotilla.meta.RuleSet
+	29, // 30: flotilla.meta.QuotaSet.quotas:type_name -> flotilla.meta.Quota
+	31, // 31: flotilla.meta.QuotaStates.prefixes:type_name -> flotilla.meta.QuotaState
+	31, // 32: flotilla.meta.QuotaStates.short_history:type_name -> flotilla.meta.QuotaState
+	33, // 33: flotilla.meta.AccessList.entries:type_name -> flotilla.meta.AccessEntry
+	34, // 34: flotilla.meta.AccessEntry.grants:type_name -> flotilla.meta.AccessGrant
+	36, // 35: flotilla.meta.AccessEntry.tokens:type_name -> flotilla.meta.AccessToken
+	35, // 36: flotilla.meta.AccessEntry.keyspaces:type_name -> flotilla.meta.KeyspaceGrant
+	3,  // 37: flotilla.meta.Order.kind:type_name -> flotilla.meta.OrderKind
+	38, // 38: flotilla.meta.RuleSet.rules:type_name -> flotilla.meta.Rule
+	43, // 39: flotilla.meta.Hello.beginnings:type_name -> flotilla.meta.Beginning
+	6,  // 40: flotilla.meta.SnapshotHeader.descriptor:type_name -> flotilla.meta.RangeDescriptor
+	13, // 41: flotilla.meta.SnapshotHeader.applied:type_name -> flotilla.meta.AppliedState
+	8,  // 42: flotilla.meta.SnapshotHeader.terms:type_name -> flotilla.meta.TermStart
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_proto_metapb_meta_proto_init() }
@@ -4299,14 +4378,14 @@ func file_proto_metapb_meta_proto_init() {
 	file_proto_metapb_meta_proto_msgTypes[12].OneofWrappers = []any{}
 	file_proto_metapb_meta_proto_msgTypes[15].OneofWrappers = []any{}
 	file_proto_metapb_meta_proto_msgTypes[21].OneofWrappers = []any{}
-	file_proto_metapb_meta_proto_msgTypes[33].OneofWrappers = []any{}
+	file_proto_metapb_meta_proto_msgTypes[34].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_metapb_meta_proto_rawDesc), len(file_proto_metapb_meta_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   39,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

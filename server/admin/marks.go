@@ -16,7 +16,7 @@ import (
 // ErrNoHandshake means that a peer has not yet checked this node for a disk rollback.
 var ErrNoHandshake = errors.New("compare marks: the nodes have no Raft stream")
 
-// marksService answers the comparisons of other nodes' dormant replicas.
+// marksService answers the requests of other nodes' dormant replicas.
 type marksService struct {
 	adminpb.UnimplementedMarksServer
 	table      *ranges.Table
@@ -34,4 +34,11 @@ func (s marksService) Compare(
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
 	return reply, nil
+}
+
+func (s marksService) Campaign(
+	_ context.Context, r *adminpb.CampaignRequest,
+) (*adminpb.CampaignReply, error) {
+	accepted := s.table.Campaign(ids.RangeID(r.GetRangeId()), ids.Term(r.GetTerm()))
+	return &adminpb.CampaignReply{Accepted: accepted}, nil
 }

@@ -5,6 +5,9 @@
 // and an application to the nodes. The application writes throughout. After each procedure the
 // cluster must be healthy, and have every write that it has acknowledged.
 //
+// One test instead compares each procedure's outcome with and without dormant ranges. It saves the
+// CPU time of TLS.
+//
 // This runs the procedures at other round-trip times:
 //
 //	go test ./test/bubble/procedures -procedures.rtt=100ms,300ms

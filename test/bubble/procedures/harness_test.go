@@ -71,7 +71,10 @@ func (c cluster) spread() { c.Separate(c.rtt, c.Site, c.Site) }
 
 // start starts a command on the site's host for tools. The process's log has its output.
 func (c cluster) start(args ...string) *bubble.Process {
-	flags := []string{"--endpoints", c.Endpoints(), "--certs", c.Certs()}
+	flags := []string{"--endpoints", c.Endpoints()}
+	if c.Credentials() != nil {
+		flags = append(flags, "--certs", c.Certs())
+	}
 	if args[0] == "__complete" { // a shell passes it first
 		flags, args = append(args[:1:1], flags...), args[1:]
 	}
