@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -106,7 +107,16 @@ func (c *observedCall) admit(ctx context.Context, user string) {
 
 func (c *observedCall) identify(ctx context.Context, user string) {
 	c.Context, c.user, c.keyspace = ctx, user, admittedKeyspace(ctx)
-	c.client.Identify(user, c.keyspace)
+	identifyClient(ctx, c.client, user, c.keyspace)
+}
+
+func identifyClient(ctx context.Context, c *activity.Client, user, keyspace string) {
+	c.Identify(user, keyspace)
+	c.SetAgent(func() []string {
+		// The JSON gateway passes on the HTTP header, and then adds its own.
+		return slices.Concat(metadata.ValueFromIncomingContext(ctx, "grpcgateway-user-agent"),
+			metadata.ValueFromIncomingContext(ctx, "user-agent"))
+	})
 }
 
 func admittedKeyspace(ctx context.Context) string {

@@ -321,7 +321,7 @@ func (s *Server) stream(
 	if err != nil {
 		return err
 	}
-	s.clientOf(ctx).Identify(caller.Name(), admittedKeyspace(ctx))
+	identifyClient(ctx, s.clientOf(ctx), caller.Name(), admittedKeyspace(ctx))
 	chargeMemory(ctx)
 	if caller == nil {
 		return handle(srv, &authorizedStream{stream, ctx, nil})

@@ -154,10 +154,10 @@ func TestClientsAreListedWhileConnected(t *testing.T) {
 	var protocols []string
 	for _, c := range r.records(t).clients {
 		if c.Requests > 0 && strings.HasPrefix(c.Address, "127.") {
-			protocols = append(protocols, c.Protocol)
+			protocols = append(protocols, c.Protocol+":"+c.Name)
 		}
 	}
-	if slices.Sort(protocols); fmt.Sprint(protocols) != "[etcd-http native]" {
+	if slices.Sort(protocols); fmt.Sprint(protocols) != "[etcd-http:Go-http-client/1.1 native:]" {
 		t.Errorf("got clients %v", protocols)
 	}
 	noErrors(t, resp.Body.Close(), c.Close())

@@ -25,14 +25,16 @@ const requestsColumn = (share) => numberColumn('Requests', (row) => row.requests
 const trafficColumns = [['In', 'bytes_in_per_second'], ['Out', 'bytes_out_per_second']].map(([title, field]) =>
   numberColumn(title, (row) => row[field], (n) => `${fmt.bytes(n)}/s`, optional));
 const ageColumn = (title, time) => numberColumn(title, (row) => -new Date(time(row)), (t) => muted(fmt.ago(-t)), optional);
-const callerWords = (c) => `${c.user ?? ''} ${c.address ?? ''}`.trim();
-const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.user ? muted(c.address) : c.address];
+const callerWords = (c) => [c.user, c.name, c.address].filter(Boolean).join(' ');
+// A client chooses its name, so the name must not look like an authenticated user.
+const caller = (c) => [c.user && [h('bdi', c.user), ' '], c.name && [h('bdi.mono', c.name), ' '],
+  c.user || c.name ? h('span.muted.address', c.address) : c.address];
 
 function hot(report, view) {
   const keys = report.keys ?? [];
   return listCard(view, {
     title: 'Hot keys',
-    note: 'Sampled over about ten seconds',
+    note: 'Averages of the last ten seconds, from a sample',
     controls: ui.coverage(report),
     rows: keys,
     key: (k) => k.label,
@@ -122,7 +124,7 @@ const clients = (report, view) => [users(report, view), listCard(view, {
   search: 'Search clients',
   text: (c) => [callerWords(c), c.protocol, c.keyspace, c.last_operation, ...c.nodes.map(fmt.node)],
   columns: [
-    textColumn('Client', callerWords, { grow: true, cell: caller }),
+    textColumn('Client', callerWords, { wrap: true, cell: caller }),
     textColumn('Protocol', (c) => c.protocol, { optional: true, cell: (c) => [c.protocol, ' ', c.keyspace && ui.badge(c.keyspace)] }),
     requestsColumn((c) => c.share),
     ...trafficColumns,

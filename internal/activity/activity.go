@@ -24,8 +24,8 @@
 //     accesses are sampled.
 //   - Slow requests (--slow-request): The latest 2,048, and 32 per second. Others are only counted,
 //     unless they took twice as long as all in that second.
-//   - Clients: 16,384 connections; a report lists each node's busiest 1,000. Further ones share the
-//     entry (others).
+//   - Clients: 16,384 connections, of which 4,096 have names; a report lists each node's busiest
+//     1,000. Further ones share the entry (others).
 //   - Load by range: Ten minutes in steps of 10 s, and one hour in steps of a minute; 256 spans per
 //     step, with 24 KiB of bounds. Cold neighbours are merged.
 //   - Events: The latest 500 of each kind, with 512 bytes of text. The oldest of that kind is

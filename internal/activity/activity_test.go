@@ -94,11 +94,56 @@ func TestOnlyTheHotKeyStandsOutAndThenFades(t *testing.T) {
 	if len(hot) != 1 || hot[0].Key.Keyspace != "k8s" || math.Abs(hot[0].WritesPerSecond-5000) > 1500 {
 		t.Fatalf("got %v, want one key with about 5000 writes per second", hot)
 	}
-	for range 70 {
+	for range hotIntervals + 1 {
 		f.step()
 	}
 	if left := f.hottest(); len(left) > 0 {
-		t.Errorf("still listed after two idle minutes: %v", left)
+		t.Errorf("still listed after an idle window: %v", left)
+	}
+}
+
+func TestRatesOfKeysAndClientsAddUpToTheLoad(t *testing.T) {
+	t.Parallel()
+	const perSecond = 8
+	for _, lifetime := range []int{1, 5, 1000} { // of each key and connection, in requests
+		f := newFixture()
+		var c *Client
+		for i := range 30 * perSecond {
+			name := fmt.Sprint(i / lifetime)
+			if i%lifetime == 0 {
+				c = f.Connect(Origin{Address: name})
+			}
+			c.Begin(1, nil)
+			f.Access("", []byte(name), i%2 == 0)
+			if f.now += time.Second / perSecond; f.now%tickEvery == 0 {
+				f.tick()
+			}
+			keys, clients := 0.0, f.Users()[0].RequestsPerSecond
+			for _, k := range f.hottest() {
+				keys += k.ReadsPerSecond + k.WritesPerSecond
+			}
+			// Single accesses in the oldest interval are left out once they count less than minCount.
+			want := perSecond * min(1, f.now.Seconds()/hotWindow.Seconds())
+			if math.Abs(keys-want) > 0.1*perSecond || f.now >= time.Second && math.Abs(clients-perSecond) > 0.01 {
+				t.Fatalf("lifetime %d, after %v: the keys have %.2f/s, want %.2f; the clients have %.2f/s",
+					lifetime, f.now, keys, want, clients)
+			}
+		}
+	}
+}
+
+func TestAClientIsNamedAfterItsUserAgent(t *testing.T) {
+	t.Parallel()
+	for agent, want := range map[string]string{
+		"shop grpc-go/1.80.0": "shop", "grpc-go/1.80.0": "", "": "", "curl/8.5.0": "curl/8.5.0",
+		"my shop/2 grpc-python/1.7 grpc-c/44 (linux)": "my shop/2", "a\xff": "a?",
+	} {
+		f := newFixture()
+		f.Connect(Origin{}).SetAgent(func() []string { return []string{agent} })
+		reply, _ := f.Clients(t.Context(), &activitypb.ClientsRequest{})
+		if got := reply.Clients[0].Name; got != want {
+			t.Errorf("%q: got %q, want %q", agent, got, want)
+		}
 	}
 }
 
@@ -191,6 +236,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	for i := range 2 * maxClients {
 		c = f.Connect(Origin{Protocol: Etcd, Address: fmt.Sprint(i, long)})
 		c.Identify(long, name)
+		c.SetAgent(func() []string { return []string{long} })
 	}
 	for i := range 3*maxHotKeys - 1 {
 		key := append(fmt.Append(nil, i), bytes.Repeat([]byte{0xff}, 2000)...)

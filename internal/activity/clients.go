@@ -17,6 +17,11 @@ const (
 	otherClients = "(others)"
 )
 
+// maxNamedClients limits the memory for names. A connection beyond it stays unnamed.
+const maxNamedClients = 1 << 12
+
+var noName string
+
 // The protocols of clients.
 const (
 	Native   = "native"
@@ -52,6 +57,7 @@ type Client struct {
 	connected int64 // in Unix milliseconds
 
 	identity                            atomic.Pointer[identity]
+	name                                atomic.Pointer[string] // nil until SetAgent
 	writerID                            atomic.Uint64
 	operation                           atomic.Pointer[Operation]
 	requests, errors, bytesIn, bytesOut atomic.Uint64
@@ -67,7 +73,6 @@ type identity struct{ user, keyspace string }
 
 // traffic is a reading of a client's counters.
 type traffic struct {
-	at                                  time.Duration
 	requests, errors, bytesIn, bytesOut uint64
 }
 
@@ -96,7 +101,6 @@ func (r *Recorder) Connect(o Origin) *Client {
 	if c == nil {
 		all.lastID++
 		c = &Client{Origin: o, all: all, id: all.lastID, connected: wall, active: now}
-		c.older.at, c.newer.at = now, now
 		c.identity.Store(&identity{})
 		all.byOrigin[o] = c
 	}
@@ -125,6 +129,21 @@ func (c *Client) Identify(user, keyspace string) {
 	if c != nil && *c.identity.Load() != (identity{user, keyspace}) && c.Address != otherClients {
 		c.identity.Store(&identity{clip(user), strings.Clone(keyspace)})
 	}
+}
+
+// SetAgent names the client after its user agent. Only the first call counts, so that later
+// requests do not pay for reading the header.
+func (c *Client) SetAgent(header func() []string) {
+	if c == nil || c.name.Load() != nil {
+		return
+	}
+	if c.Address == otherClients || c.all.count() > maxNamedClients {
+		c.name.Store(&noName)
+		return
+	}
+	// gRPC libraries append their own name, such as "grpc-go/1.80.0", to the application's.
+	name, _, _ := strings.Cut(" "+strings.Join(header(), " "), " grpc-")
+	c.name.Store(new(clip(strings.TrimSpace(name))))
 }
 
 // SetWriterID notes the kv.Identity.Client of a native request, unless it is 0.
@@ -174,13 +193,13 @@ func (c *Client) AddWatches(n int) {
 	}
 }
 
-func (c *Client) read(now time.Duration) traffic {
-	return traffic{now, c.requests.Load(), c.errors.Load(), c.bytesIn.Load(), c.bytesOut.Load()}
+func (c *Client) read() traffic {
+	return traffic{c.requests.Load(), c.errors.Load(), c.bytesIn.Load(), c.bytesOut.Load()}
 }
 
 // advance takes a new reading, and adds its bytes to the node's. The caller holds all.mu.
 func (c *Client) advance(now time.Duration) {
-	c.older, c.newer = c.newer, c.read(now)
+	c.older, c.newer = c.newer, c.read()
 	c.all.bytesIn += c.newer.bytesIn - c.older.bytesIn
 	c.all.bytesOut += c.newer.bytesOut - c.older.bytesOut
 	if c.newer.requests != c.older.requests {
@@ -211,25 +230,21 @@ func (all *clients) list(
 ) (list []*activitypb.Client, users []*activitypb.UserTraffic) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
+	// A new connection has the same divisor as an old one, so that the rates can be added up. The
+	// minimum keeps a node's first request from being a burst.
+	seconds := max(now-all.older.since, time.Second).Seconds()
 	for _, c := range all.byOrigin {
-		p := c.proto(now)
+		p := c.proto(now, seconds)
 		u := trafficOf(p)
-		u.ErrorsPerSecond = float64(p.Errors-c.older.errors) / rateSeconds(c.older.at, now)
+		u.ErrorsPerSecond = float64(p.Errors-c.older.errors) / seconds
 		list, users = append(list, p), append(users, u)
 	}
-	seconds := rateSeconds(all.older.since, now)
 	return list, all.newer.appendRates(all.older.appendRates(users, seconds), seconds)
 }
 
-// rateSeconds returns the divisor of a rate. Its minimum keeps a first request from being a burst.
-func rateSeconds(from, to time.Duration) float64 {
-	return max(to-from, time.Second).Seconds()
-}
-
 // proto describes the client, with rates since its older reading. The caller holds all.mu.
-func (c *Client) proto(now time.Duration) *activitypb.Client {
-	t, who := c.read(now), c.identity.Load()
-	seconds := rateSeconds(c.older.at, now)
+func (c *Client) proto(now time.Duration, seconds float64) *activitypb.Client {
+	t, who := c.read(), c.identity.Load()
 	p := &activitypb.Client{
 		Id: c.id, Protocol: c.Protocol, Address: c.Address, ViaNode: uint64(c.Via),
 		User: who.user, Keyspace: who.keyspace, ClientId: c.writerID.Load(),
@@ -240,6 +255,9 @@ func (c *Client) proto(now time.Duration) *activitypb.Client {
 		Requests:            t.requests, Errors: t.errors,
 		BytesIn: t.bytesIn, BytesOut: t.bytesOut,
 		InFlight: uint32(max(c.inFlight.Load(), 0)), Watches: uint32(max(c.watches.Load(), 0)),
+	}
+	if name := c.name.Load(); name != nil {
+		p.Name = *name
 	}
 	if o := c.operation.Load(); o != nil {
 		p.LastOperation = o.name

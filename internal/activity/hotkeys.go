@@ -3,7 +3,6 @@ package activity
 import (
 	"cmp"
 	"maps"
-	"math"
 	"math/bits"
 	"math/rand/v2"
 	"slices"
@@ -14,15 +13,19 @@ import (
 
 // Hot keys are found in a random sample of the accesses. One access in 2^n is sampled, and counts
 // 2^n times. n follows the load, so that a node takes about samplesPerTick samples in each
-// interval: a quiet node counts every access, and the cost on a busy one is constant. Counts decay
-// exponentially. When the table is full, its colder half is evicted.
+// interval: a quiet node counts every access, and the cost on a busy one is constant. When the table
+// is full, its colder half is evicted.
+//
+// Every key's rate is its count in the last hotWindow, divided by that whole window, so the rates of
+// different keys and nodes can be added up.
 
 const (
 	// samplesPerTick is enough to list a key with 1% of a node's requests.
 	samplesPerTick = 256
 	maxHotKeys     = 4096
-	hotDecay       = 10 * time.Second // the time constant
-	// minCount is the decayed count below which a key is forgotten.
+	hotWindow      = 10 * time.Second
+	hotIntervals   = int(hotWindow / tickEvery)
+	// minCount is the count below which a key is forgotten.
 	minCount = 0.5
 	// minSignal is the least ratio of a key's count to its standard error for the key to be listed.
 	// Otherwise the keys that happen to be sampled under an even load would look hot.
@@ -40,9 +43,23 @@ type hotKeys struct {
 
 type hotKey struct {
 	key
-	first, last   time.Duration // the first sample, and the time to which the counts are decayed
-	reads, writes float64
-	variance      float64 // of reads + writes, caused by sampling
+	// intervals holds the counts of each tickEvery, newest first. The window usually covers only a
+	// part of the first and of the last.
+	intervals [hotIntervals + 1]accessCounts
+	newest    time.Duration // the start of intervals[0]
+}
+
+type accessCounts struct {
+	reads, writes float32
+	variance      float32 // of reads + writes, caused by sampling
+}
+
+func (c accessCounts) total() float32 { return c.reads + c.writes }
+
+// countedKey is a key with its counts in the window.
+type countedKey struct {
+	key
+	accessCounts
 }
 
 // Access notes a read or write of a user's key. keyspace is empty for a native key.
@@ -82,16 +99,16 @@ func (h *hotKeys) sample(keyspace string, whole []byte, write bool, n uint64, no
 	k := h.byHash[hash]
 	if k == nil {
 		h.makeRoom(now)
-		k = &hotKey{key: newKey(keyspace, whole, hash), first: now, last: now}
+		k = &hotKey{key: newKey(keyspace, whole, hash)}
 		h.byHash[hash] = k
 	}
-	k.decay(now)
-	weight := float64(n)
-	k.variance += weight * (weight - 1)
+	k.advance(now)
+	c, weight := &k.intervals[0], float32(n)
+	c.variance += weight * (weight - 1)
 	if write {
-		k.writes += weight
+		c.writes += weight
 	} else {
-		k.reads += weight
+		c.reads += weight
 	}
 }
 
@@ -102,31 +119,51 @@ func (h *hotKeys) makeRoom(now time.Duration) {
 	if len(h.byHash) < maxHotKeys {
 		return
 	}
-	all := slices.AppendSeq(make([]*hotKey, 0, maxHotKeys), maps.Values(h.byHash))
-	for _, k := range all {
-		k.decay(now)
-	}
-	slices.SortFunc(all, func(a, b *hotKey) int { return cmp.Compare(a.count(), b.count()) })
-	for _, k := range all[:len(all)/2] {
+	for _, k := range hottestFirst(h.counted(now))[maxHotKeys/2:] {
 		delete(h.byHash, k.hash)
 	}
 }
 
-func (k *hotKey) count() float64 { return k.reads + k.writes }
-
-// seconds returns the count that one access per second reaches in the key's lifetime. Dividing by
-// it gives a key that has just become hot its full rate.
-func (k *hotKey) seconds() float64 {
-	age := max(k.last-k.first, time.Second)
-	return hotDecay.Seconds() * (1 - math.Exp(-age.Seconds()/hotDecay.Seconds()))
+// counted returns all keys. The caller holds mu.
+func (h *hotKeys) counted(now time.Duration) []countedKey {
+	all := make([]countedKey, 0, len(h.byHash))
+	for _, k := range h.byHash {
+		all = append(all, countedKey{k.key, k.window(now)})
+	}
+	return all
 }
 
-func (k *hotKey) decay(now time.Duration) {
-	if now <= k.last {
-		return
+func hottestFirst(keys []countedKey) []countedKey {
+	slices.SortFunc(keys, func(a, b countedKey) int {
+		return cmp.Or(cmp.Compare(b.total(), a.total()), cmp.Compare(a.hash, b.hash))
+	})
+	return keys
+}
+
+// advance makes the newest interval the one that contains now.
+func (k *hotKey) advance(now time.Duration) {
+	if passed := (now - k.newest) / tickEvery; passed > 0 {
+		n := min(passed, time.Duration(len(k.intervals)))
+		copy(k.intervals[n:], k.intervals[:])
+		clear(k.intervals[:n])
+		k.newest += passed * tickEvery
 	}
-	keep := math.Exp(-(now - k.last).Seconds() / hotDecay.Seconds())
-	k.reads, k.writes, k.variance, k.last = k.reads*keep, k.writes*keep, k.variance*keep*keep, now
+}
+
+// window returns the counts of the last hotWindow. The oldest interval counts in proportion to its
+// part of the window.
+func (k *hotKey) window(now time.Duration) (sum accessCounts) {
+	k.advance(now)
+	for i, c := range k.intervals {
+		share := float32(1)
+		if i == hotIntervals {
+			share -= float32(max(now-k.newest, 0)) / float32(tickEvery)
+		}
+		sum.reads += share * c.reads
+		sum.writes += share * c.writes
+		sum.variance += share * share * c.variance
+	}
+	return sum
 }
 
 // tick adapts the sampling to the last interval's load, and forgets cold keys.
@@ -136,30 +173,19 @@ func (h *hotKeys) tick(now time.Duration) {
 	h.mask.Store(1<<min(bits.Len64(h.accesses/samplesPerTick), 31) - 1)
 	h.samples, h.accesses = 0, 0
 	maps.DeleteFunc(h.byHash, func(_ uint64, k *hotKey) bool {
-		k.decay(now)
-		return k.count() < minCount
+		return k.window(now).total() < minCount
 	})
 	if len(h.byHash) == 0 {
 		h.byHash = nil
 	}
 }
 
-// rates returns the significant keys, hottest first, with their counts turned into rates.
-func (h *hotKeys) rates(now time.Duration) (list []hotKey) {
+// significant returns the keys whose counts are no accident of sampling, hottest first.
+func (h *hotKeys) significant(now time.Duration) []countedKey {
 	h.mu.Lock()
-	for _, k := range h.byHash {
-		if k.count()*k.count() >= minSignal*minSignal*k.variance {
-			list = append(list, *k)
-		}
-	}
+	all := h.counted(now)
 	h.mu.Unlock()
-	for i := range list {
-		k := &list[i]
-		k.decay(now)
-		k.reads, k.writes = k.reads/k.seconds(), k.writes/k.seconds()
-	}
-	slices.SortFunc(list, func(a, b hotKey) int {
-		return cmp.Or(cmp.Compare(b.count(), a.count()), cmp.Compare(a.hash, b.hash))
-	})
-	return list
+	return hottestFirst(slices.DeleteFunc(all, func(k countedKey) bool {
+		return k.total() < minCount || k.total()*k.total() < minSignal*minSignal*k.variance
+	}))
 }

@@ -80,15 +80,16 @@ func (s *service) HotKeys(
 	ctx context.Context, r *activitypb.HotKeysRequest,
 ) (*activitypb.HotKeysReply, error) {
 	perms, reply := s.permissions(ctx), &activitypb.HotKeysReply{NodeId: uint64(s.cfg.Self)}
-	for _, k := range s.hot.rates(s.Now()) {
+	for _, k := range s.hot.significant(s.Now()) {
 		at := k.internal()
 		if !mayRead(perms, &k.key) || len(r.GetEnd()) > 0 &&
 			(bytes.Compare(at, r.GetStart()) < 0 || bytes.Compare(at, r.GetEnd()) >= 0) {
 			continue
 		}
 		reply.Keys = append(reply.Keys, &activitypb.HotKey{
-			Key: k.proto(), ReadsPerSecond: k.reads, WritesPerSecond: k.writes,
-			RangeId: uint64(s.cfg.RangeOf(at)), Seconds: k.seconds(),
+			Key: k.proto(), RangeId: uint64(s.cfg.RangeOf(at)),
+			ReadsPerSecond:  float64(k.reads) / hotWindow.Seconds(),
+			WritesPerSecond: float64(k.writes) / hotWindow.Seconds(),
 		})
 		if uint32(len(reply.Keys)) == cmp.Or(r.GetLimit(), defaultLimit) {
 			break

@@ -21,7 +21,7 @@ type closedTraffic struct {
 
 // add counts the difference between two readings of a connection.
 func (c *closedTraffic) add(who identity, from, to traffic) {
-	if from.at = to.at; from == to {
+	if from == to {
 		return
 	}
 	if c.byUser == nil {

@@ -222,6 +222,9 @@ func findFlood(c *Clients) []Finding {
 		return nil
 	}
 	who := strings.Join(addresses, ", ")
+	if top.Name != "" {
+		who += fmt.Sprintf(" (%s)", top.Name)
+	}
 	if top.User != "" {
 		who = fmt.Sprintf("user %s at %s", top.User, who)
 	}

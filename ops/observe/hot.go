@@ -23,7 +23,7 @@ type HotOptions struct {
 	Keyspace   string // selects an etcd keyspace instead
 }
 
-// Hot lists the keys with the most requests in about the last ten seconds.
+// Hot lists the keys with the most requests in the last ten seconds.
 type Hot struct {
 	Coverage
 	Keys []HotKey `json:"keys"` // hottest first
@@ -77,16 +77,9 @@ func internalSpan(start, end []byte, keyspace string) (from, to []byte) {
 	return nil, nil
 }
 
-// mergeHot averages each key's requests over the longest period that any node reports. Adding the
-// rates would count a key twice after its leader has moved.
+// mergeHot adds up each key's rates. All nodes use the same window, so a key is not counted twice
+// after its leader has moved.
 func mergeHot(replies []*activitypb.HotKeysReply) (keys []HotKey) {
-	longest := map[uint64]float64{}
-	for _, r := range replies {
-		for _, k := range r.GetKeys() {
-			hash := k.GetKey().GetHash()
-			longest[hash] = max(longest[hash], k.GetSeconds())
-		}
-	}
 	index := map[uint64]int{}
 	for _, r := range replies {
 		for _, k := range r.GetKeys() {
@@ -95,12 +88,9 @@ func mergeHot(replies []*activitypb.HotKeysReply) (keys []HotKey) {
 				i, keys = len(keys), append(keys, HotKey{Key: keyOf(k.GetKey())})
 				index[k.GetKey().GetHash()] = i
 			}
-			h, share := &keys[i], 1.0
-			if seconds := longest[k.GetKey().GetHash()]; k.GetSeconds() < seconds {
-				share = k.GetSeconds() / seconds
-			}
-			h.Reads = round(h.Reads + share*k.GetReadsPerSecond())
-			h.Writes = round(h.Writes + share*k.GetWritesPerSecond())
+			h := &keys[i]
+			h.Reads = round(h.Reads + k.GetReadsPerSecond())
+			h.Writes = round(h.Writes + k.GetWritesPerSecond())
 			h.Requests = round(h.Reads + h.Writes)
 			h.Range, h.Nodes = cmp.Or(h.Range, k.GetRangeId()), append(h.Nodes, r.GetNodeId())
 		}

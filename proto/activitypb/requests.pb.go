@@ -642,7 +642,7 @@ func (x *HotKeysReply) GetKeys() []*HotKey {
 	return nil
 }
 
-// HotKey holds a key's rates, estimated from a sample that favours the last ten seconds. A scan
+// HotKey holds a key's rates over the last ten seconds, estimated from a sample. A scan
 // counts as a read of its start key.
 type HotKey struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -650,10 +650,8 @@ type HotKey struct {
 	ReadsPerSecond  float64                `protobuf:"fixed64,2,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
 	WritesPerSecond float64                `protobuf:"fixed64,3,opt,name=writes_per_second,json=writesPerSecond,proto3" json:"writes_per_second,omitempty"`
 	RangeId         uint64                 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"` // 0 if the node has no replica of the key
-	// The period that the rates cover. It is shorter for a key that is new to the node.
-	Seconds       float64 `protobuf:"fixed64,5,opt,name=seconds,proto3" json:"seconds,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *HotKey) Reset() {
@@ -710,13 +708,6 @@ func (x *HotKey) GetWritesPerSecond() float64 {
 func (x *HotKey) GetRangeId() uint64 {
 	if x != nil {
 		return x.RangeId
-	}
-	return 0
-}
-
-func (x *HotKey) GetSeconds() float64 {
-	if x != nil {
-		return x.Seconds
 	}
 	return 0
 }
@@ -1356,8 +1347,10 @@ type Client struct {
 	LastOperation       string                 `protobuf:"bytes,17,opt,name=last_operation,json=lastOperation,proto3" json:"last_operation,omitempty"` // as in Operation
 	IdleMillis          int64                  `protobuf:"varint,18,opt,name=idle_millis,json=idleMillis,proto3" json:"idle_millis,omitempty"`         // since its last request, to within two seconds
 	ClientId            uint64                 `protobuf:"fixed64,19,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`              // native only: the same on all nodes; 0 until it has written here
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Its user agent, without the name of the gRPC library. The client chooses it.
+	Name          string `protobuf:"bytes,20,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Client) Reset() {
@@ -1523,6 +1516,13 @@ func (x *Client) GetClientId() uint64 {
 	return 0
 }
 
+func (x *Client) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 var File_proto_activitypb_requests_proto protoreflect.FileDescriptor
 
 const file_proto_activitypb_requests_proto_rawDesc = "" +
@@ -1582,13 +1582,12 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x03end\x18\x04 \x01(\fR\x03end\"V\n" +
 	"\fHotKeysReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12-\n" +
-	"\x04keys\x18\x02 \x03(\v2\x19.flotilla.activity.HotKeyR\x04keys\"\xbd\x01\n" +
+	"\x04keys\x18\x02 \x03(\v2\x19.flotilla.activity.HotKeyR\x04keys\"\xa9\x01\n" +
 	"\x06HotKey\x12(\n" +
 	"\x03key\x18\x01 \x01(\v2\x16.flotilla.activity.KeyR\x03key\x12(\n" +
 	"\x10reads_per_second\x18\x02 \x01(\x01R\x0ereadsPerSecond\x12*\n" +
 	"\x11writes_per_second\x18\x03 \x01(\x01R\x0fwritesPerSecond\x12\x19\n" +
-	"\brange_id\x18\x04 \x01(\x04R\arangeId\x12\x18\n" +
-	"\aseconds\x18\x05 \x01(\x01R\aseconds\"p\n" +
+	"\brange_id\x18\x04 \x01(\x04R\arangeIdJ\x04\b\x05\x10\x06\"p\n" +
 	"\x13SlowRequestsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12*\n" +
@@ -1642,7 +1641,7 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x14bytes_out_per_second\x18\x06 \x01(\x01R\x11bytesOutPerSecond\x12\x1b\n" +
 	"\tin_flight\x18\a \x01(\rR\binFlight\x12\x18\n" +
 	"\awatches\x18\b \x01(\rR\awatches\x12*\n" +
-	"\x11errors_per_second\x18\t \x01(\x01R\x0ferrorsPerSecond\"\xe5\x04\n" +
+	"\x11errors_per_second\x18\t \x01(\x01R\x0ferrorsPerSecond\"\xf9\x04\n" +
 	"\x06Client\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bprotocol\x18\x02 \x01(\tR\bprotocol\x12\x18\n" +
@@ -1664,7 +1663,8 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x0elast_operation\x18\x11 \x01(\tR\rlastOperation\x12\x1f\n" +
 	"\vidle_millis\x18\x12 \x01(\x03R\n" +
 	"idleMillis\x12\x1b\n" +
-	"\tclient_id\x18\x13 \x01(\x06R\bclientId2\xcf\x02\n" +
+	"\tclient_id\x18\x13 \x01(\x06R\bclientId\x12\x12\n" +
+	"\x04name\x18\x14 \x01(\tR\x04name2\xcf\x02\n" +
 	"\bRequests\x12G\n" +
 	"\x05Rates\x12\x1f.flotilla.activity.RatesRequest\x1a\x1d.flotilla.activity.RatesReply\x12M\n" +
 	"\aHotKeys\x12!.flotilla.activity.HotKeysRequest\x1a\x1f.flotilla.activity.HotKeysReply\x12\\\n" +

@@ -69,6 +69,9 @@ func (s *Server) serveGRPC(m *method, stream grpc.ServerStream) error {
 	from, _ := peer.FromContext(stream.Context())
 	follows := metadata.ValueFromIncomingContext(stream.Context(), followsKey)
 	c, err := s.begin(stream.Context(), m, from, follows)
+	c.client.SetAgent(func() []string {
+		return metadata.ValueFromIncomingContext(stream.Context(), "user-agent")
+	})
 	if err == nil {
 		err = c.runGRPC(stream)
 	}

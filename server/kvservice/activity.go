@@ -28,6 +28,7 @@ func (k *Service) Connect(ctx context.Context) *activity.Client {
 	}
 	c := k.cfg.Activity.Connect(o)
 	c.Identify(caller.Name(), "")
+	c.SetAgent(func() []string { return userAgent(ctx) })
 	return c
 }
 

@@ -20,6 +20,7 @@ func clientsCommand(a *cli.App) *cobra.Command {
 		Long: `Show the connected native and etcd clients, busiest first, or only those of one user. A native
 client has a connection to each node that it uses. Those on which it has written are added up, and
 the others are listed separately. Users who are not cluster administrators see only their own.
+NAME is the user agent, which a Go client sets with grpc.WithUserAgent.
 
 With --by user, each user's connections are added up, and those without a user by etcd keyspace.`,
 		Example: `  flotilla clients
@@ -75,16 +76,17 @@ func printClients(a *cli.App, all *observe.Clients) error {
 		a.Logf("no connected clients match")
 		return nil
 	}
-	const header = "ADDRESS\tUSER\tPROTOCOL\tNODES\tREQUESTS/S\tSHARE\tIN/S\tOUT/S\tERRORS\tIN FLIGHT\tWATCHES\tAGE\tIDLE\tLATEST"
+	const header = "ADDRESS\tUSER\tPROTOCOL\tNODES\tREQUESTS/S\tSHARE\tIN/S\tOUT/S\tERRORS\tIN FLIGHT\tWATCHES\tAGE\tIDLE\tLATEST\tNAME"
 	err := a.PrintTable(header, func(add func(string, ...any)) {
 		for _, c := range all.Clients {
 			age := max(0, all.Time.Sub(c.Connected).Seconds())
-			add("%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%d\t%d\t%d\t%s\t%s\t%s", cell(c.Address), cell(c.User),
+			add("%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%d\t%d\t%d\t%s\t%s\t%s\t%s",
+				cell(c.Address), cell(c.User),
 				cell(strings.TrimSpace(c.Protocol+" "+c.Keyspace)), humanize.Nodes(c.Nodes, ","),
 				observe.FormatRate(c.Requests), observe.FormatShare(c.Share),
 				humanize.Bytes(int64(c.BytesIn)), humanize.Bytes(int64(c.BytesOut)), c.TotalErrors,
 				c.InFlight, c.Watches, humanize.Seconds(age), humanize.Seconds(c.IdleSeconds),
-				cell(c.LastOperation))
+				cell(c.LastOperation), cell(c.Name))
 		}
 	})
 	if more := all.Matched - len(all.Clients); more > 0 {

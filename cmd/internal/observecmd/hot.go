@@ -24,7 +24,7 @@ func hotCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "hot [PREFIX]",
 		Short: "Show the keys with the most requests, or the load of ranges over time",
-		Long: `Show the keys with the most requests in about the last ten seconds, native and in etcd keyspaces.
+		Long: `Show the keys with the most requests in the last ten seconds, native and in etcd keyspaces.
 Rates are estimated from a sample of the requests. You see only keys that you may read.
 
 With --ranges, show the load of each span of keys over time instead, by descending mean. NOW covers
@@ -46,7 +46,7 @@ merged to fit --limit.`,
 			case byRange && (given || f.keyspace != ""):
 				return cli.Usagef("--ranges shows all keys: omit the prefix, span or keyspace")
 			case !byRange && window+metric != "":
-				return cli.Usagef("--window and --by apply to --ranges; hot keys always cover about the last ten seconds")
+				return cli.Usagef("--window and --by apply to --ranges; hot keys always cover the last ten seconds")
 			case given && f.keyspace != "":
 				return cli.Usagef("specify either --keyspace or a span of native keys, not both")
 			case !byRange:
