@@ -70,6 +70,13 @@ const (
 	TooFarAlarm   = "unsupported_round_trip"
 )
 
+// ComingBack follows a node's name in a Transition.
+const ComingBack = "is coming back: it has just started or resumed after a pause"
+
+// SettleAfter is how long after a node's start or pause both ends of its links have reconnected and
+// observed that. Until then a peer may report the old silence, like a one-way partition.
+const SettleAfter = 5 * time.Second
+
 // Severity tells how a finding affects the cluster.
 type Severity string
 

@@ -2,6 +2,7 @@ package health
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -26,15 +27,33 @@ func (s *Report) has(kind finding.Kind) bool {
 	return slices.ContainsFunc(s.entries, func(e finding.Entry) bool { return e.Kind == kind })
 }
 
-// With returns a copy of the report whose findings include those from the nodes' activity records
-// (package observe). They never change its Health. answered lists the nodes that sent records, and
-// are therefore running.
-func (s *Report) With(observed []finding.Finding, answered ...uint64) *Report {
+// Observed is the evidence from the nodes' activity records (package observe).
+type Observed struct {
+	Findings []finding.Finding
+	// Running lists the nodes that sent records. Resuming lists those of them that have just started,
+	// or resumed after a pause.
+	Running, Resuming []uint64
+}
+
+// With returns a copy of the report whose findings include the observed ones. They never change its
+// Health.
+func (s *Report) With(o Observed) *Report {
 	merged := *s
-	merged.running = slices.Concat(s.running, answered)
-	merged.observed, merged.Nodes = observed, slices.Clone(s.Nodes)
+	merged.running = slices.Concat(s.running, o.Running)
+	merged.observed, merged.Nodes = o.Findings, slices.Clone(s.Nodes)
+	for _, id := range o.Resuming {
+		merged.noteResuming(id)
+	}
 	merged.diagnose()
 	return &merged
+}
+
+// noteResuming explains the silence of a node that has just started or resumed: other nodes may not
+// have reconnected to it yet.
+func (s *Report) noteResuming(id uint64) {
+	if n := s.node(id); !n.Live && !n.Decommissioned() && n.Refused == "" {
+		n.ComingBack, n.NotHeardYet = true, false
+	}
 }
 
 // diagnose sets Findings.
@@ -78,6 +97,9 @@ func (s *Report) problemFindings(late map[uint64]finding.Kind) (all []finding.Fi
 			f = finding.NewUnresponsive(e.Node, ids.NodeID(n.lateBecauseOf), late[n.lateBecauseOf])
 		case e.Kind == finding.Down && kind != "": // the node's state tells why it is silent
 			f.Kind = kind
+		case e.Kind == finding.Down && n.ComingBack:
+			f = finding.New(finding.Transition, fmt.Sprintf("n%d (%s) %s", n.ID, n.Address,
+				finding.ComingBack), n.ID)
 		}
 		all = append(all, f)
 	}

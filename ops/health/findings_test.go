@@ -51,7 +51,7 @@ func TestFindingsComeWorstFirstWithTheirRemedies(t *testing.T) {
 	r.Nodes[1].Live, r.Nodes[2].Live = false, false
 	warn(r, 1, "slow_disk", "has a slow disk")
 	observed := []finding.Finding{finding.New(finding.Down, "n2 does not answer", 2)}
-	s := newReport(r, availability{}).With(observed)
+	s := newReport(r, availability{}).With(Observed{Findings: observed})
 	wantFindings(t, s, finding.QuorumLost, finding.Down, finding.Down, finding.UnderReplicated,
 		finding.SlowDisk)
 	if got := s.Findings[0].Advice; !strings.Contains(got, "flotilla recover --gone n2,n3") ||
@@ -91,11 +91,35 @@ func TestAShortageOfCPUTimeHidesNoStoppedNode(t *testing.T) {
 	wantFindings(t, newReport(r, availability{}), finding.Down, finding.Starved)
 }
 
-func TestANodeThatSendsRecordsNeedsNoStart(t *testing.T) {
+func TestTheNetworkIsBlamedOnlyForANodeThatRunsThroughItsSilence(t *testing.T) {
 	t.Parallel()
-	r := threeNodes(finding.Entry{Kind: finding.Down, Node: 3, Text: "n3 silent for 40 s"})
-	r.Nodes[2].Live = false
-	wantFindings(t, newReport(r, availability{}).With(nil, 1, 2, 3), finding.Link)
+	for name, c := range map[string]struct {
+		silent   float64
+		unheard  bool
+		resuming []uint64
+		want     finding.Kind
+	}{
+		"cut off":                   {40, false, nil, finding.Link},
+		"cut off, for unknown time": {0, false, []uint64{1}, finding.Link},
+		"stopped since it answered": {1.5, false, nil, finding.Down},
+		"restarted":                 {40, false, []uint64{3}, finding.Transition},
+		"joined":                    {40, true, []uint64{3}, finding.Transition},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := threeNodes(finding.Entry{Kind: finding.Down, Node: 3, Text: "n3 is silent"})
+			r.Nodes[2].Live, r.Nodes[2].SilentSeconds, r.Nodes[2].Unheard = false, c.silent, c.unheard
+			seen := Observed{Running: []uint64{1, 2, 3}, Resuming: c.resuming}
+			wantFindings(t, newReport(r, availability{}).With(seen), c.want)
+
+			// The same holds if the node answers only at its endpoint.
+			s, own := newReport(r, availability{}), &adminpb.NodeStatus{AwakeSeconds: 600}
+			if slices.Contains(c.resuming, 3) {
+				own.AwakeSeconds = 0.2
+			}
+			s.noteRunning(&adminpb.StatusReply{AnsweredBy: 3, Nodes: []*adminpb.NodeStatus{own}})
+			wantFindings(t, s.With(Observed{}), c.want)
+		})
+	}
 }
 
 func TestAMildShortageOfCPUTimeHidesNoCutLink(t *testing.T) {
@@ -110,10 +134,10 @@ func TestWarningsAndObservedFindingsLeaveAClusterHealthy(t *testing.T) {
 	t.Parallel()
 	r := threeNodes()
 	warn(r, 1, "cpu_starved", "is starved")
-	s := newReport(r, availability{}).With([]finding.Finding{
+	s := newReport(r, availability{}).With(Observed{Findings: []finding.Finding{
 		finding.New(finding.Starved, "n1 is starved, by a later measurement", 1),
 		finding.New(finding.Link, "n2 cannot hear n3", 2, 3),
-	})
+	}})
 	wantFindings(t, s, finding.Link, finding.Starved)
 	if s.UnhealthyReason(nil) != "" || s.Findings[0].Severity != finding.Warning {
 		t.Errorf("%q, with %+v", s.UnhealthyReason(nil), s.Findings)

@@ -34,7 +34,7 @@ func (s *Report) CheckEndpoints(
 		return
 	}
 	problems := make([]string, len(endpoints))
-	answered := make([]uint64, len(endpoints))
+	answered := make([]*adminpb.StatusReply, len(endpoints))
 	var wg sync.WaitGroup
 	for i, e := range endpoints {
 		live := func(n Node) bool { return n.Live && !n.Decommissioned() && n.Address == e }
@@ -46,7 +46,9 @@ func (s *Report) CheckEndpoints(
 		}
 	}
 	wg.Wait()
-	s.running = answered
+	for _, own := range answered {
+		s.noteRunning(own)
+	}
 	for _, p := range problems {
 		if p == "" {
 			continue
@@ -60,16 +62,27 @@ func (s *Report) CheckEndpoints(
 	s.diagnose()
 }
 
+// noteRunning records the local status of a node that the cluster considers down. own may be nil.
+func (s *Report) noteRunning(own *adminpb.StatusReply) {
+	for _, n := range own.GetNodes() {
+		s.running = append(s.running, own.GetAnsweredBy())
+		if awake := n.GetAwakeSeconds(); awake > 0 && awake < finding.SettleAfter.Seconds() {
+			s.noteResuming(own.GetAnsweredBy())
+		}
+	}
+}
+
 // statusAt returns the status at one endpoint. It returns nil if the endpoint does not respond or
-// is a live member of s under another address. down is the endpoint's node if s lists it as down.
+// is a live member of s under another address. down is the local status of the endpoint's node if
+// s lists that node as down.
 func (s *Report) statusAt(
 	ctx context.Context, endpoint string, dial Dialer, timeout time.Duration,
-) (r *adminpb.StatusReply, down uint64) {
+) (r, down *adminpb.StatusReply) {
 	opening, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	c, err := dial(opening, endpoint)
 	if err != nil {
-		return nil, 0
+		return nil, nil
 	}
 	defer c.Close() //nolint:errcheck // read-only
 	_ = c.Admin(ctx, func(ctx context.Context, admin adminpb.AdminClient) error {
@@ -80,7 +93,7 @@ func (s *Report) statusAt(
 		case clusterText(local) != s.ClusterID:
 			r = local
 		case !slices.ContainsFunc(s.Nodes, member):
-			down = local.GetAnsweredBy()
+			down = local
 			r, _ = admin.Status(ctx, &adminpb.StatusRequest{}) // a failed probe proves nothing
 		}
 		return nil

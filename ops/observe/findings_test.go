@@ -118,6 +118,29 @@ func TestAnOlderNodeHasNoMeasurementsInsteadOfZeros(t *testing.T) {
 	}
 }
 
+func TestLinksAreJudgedOnlyOnceBothEndsHaveSettled(t *testing.T) {
+	for name, fault := range map[string]func(*records){ // between n1 and n2
+		"one way":   func(r *records) { r.states[0].Links[0].Silent = true },
+		"relayed":   func(r *records) { r.states[1].Links[1].Relay = 3 },
+		"no stream": func(r *records) { r.states[0].Links[0].NoStream = true },
+		"both ways": func(r *records) { r.states[0].Links[0].Silent, r.states[1].Links[1].Silent = true, true },
+		"slow": func(r *records) {
+			r.states[0].RoundTrips[0].MinMicros, r.states[1].RoundTrips[1].MinMicros = 60_000, 60_000
+		},
+	} {
+		for resuming, want := range []int{0, 0, 1} {
+			r := newRecords()
+			fault(r)
+			r.states[resuming].Resuming = true
+			top := newTop(r.m, r.rates, r.states)
+			found := diagnose(top, evidence{states: r.states})
+			if len(found) != want || !slices.Equal(top.Observed().Resuming, []uint64{uint64(resuming + 1)}) {
+				t.Errorf("%s, while n%d resumes: got %+v, want %d findings", name, resuming+1, found, want)
+			}
+		}
+	}
+}
+
 func TestASecondFaultIsNotHidden(t *testing.T) {
 	cut := func(r *records, deaf int, peers ...uint64) {
 		for _, l := range r.states[deaf-1].Links {

@@ -79,6 +79,8 @@ type TopNode struct {
 
 	pressure cpustat.Pressure
 	locality []string
+	// resuming means that its links say nothing about the network yet. Neither is set if unknown.
+	resuming, settled bool
 }
 
 // Host describes the CPU time that a node was denied over some period, and its state at the end.
@@ -171,9 +173,23 @@ func (o *Observer) Top(ctx context.Context, opts TopOptions) (*Top, error) {
 func (t *Top) WithStatus(s *health.Report) *Top {
 	merged := *t
 	if merged.StatusIncomplete = s == nil; s != nil {
-		merged.Findings = s.With(t.Findings, t.Answered...).Findings
+		merged.Findings = s.With(t.Observed()).Findings
 	}
 	return &merged
+}
+
+// Observed returns what the report adds to a status.
+func (t *Top) Observed() health.Observed {
+	o := health.Observed{Findings: t.Findings}
+	for _, n := range t.Nodes {
+		if n.resuming || n.settled {
+			o.Running = append(o.Running, n.Node)
+		}
+		if n.resuming {
+			o.Resuming = append(o.Resuming, n.Node)
+		}
+	}
+	return o
 }
 
 func queryMembers(
@@ -221,7 +237,7 @@ func newTop(m membership, rates []*activitypb.RatesReply, states []*activitypb.M
 		for _, s := range states {
 			if s.GetNodeId() == n.Node {
 				n.Leaders, n.Replicas = int(s.GetLeaders()), int(s.GetReplicas())
-				n.Links = linksOf(s)
+				n.Links, n.resuming, n.settled = linksOf(s), s.GetResuming(), !s.GetResuming()
 			}
 		}
 		t.Nodes = append(t.Nodes, n)

@@ -73,13 +73,15 @@ type MembersReply struct {
 	NodeId uint64                   `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Nodes  []*metapb.NodeDescriptor `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"` // all members that the node knows
 	// The remaining fields are for cluster administrators.
-	Links         []*Link        `protobuf:"bytes,3,rep,name=links,proto3" json:"links,omitempty"` // to the nodes that it shares ranges with
-	Replicas      uint32         `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	Leaders       uint32         `protobuf:"varint,5,opt,name=leaders,proto3" json:"leaders,omitempty"`
-	DiskStalled   bool           `protobuf:"varint,6,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
-	Alarms        []*NodeAlarm   `protobuf:"bytes,7,rep,name=alarms,proto3" json:"alarms,omitempty"`
-	RoundTrips    []*RoundTrip   `protobuf:"bytes,8,rep,name=round_trips,json=roundTrips,proto3" json:"round_trips,omitempty"` // to the peers that answer
-	Resources     *NodeResources `protobuf:"bytes,9,opt,name=resources,proto3" json:"resources,omitempty"`
+	Links       []*Link        `protobuf:"bytes,3,rep,name=links,proto3" json:"links,omitempty"` // to the nodes that it shares ranges with
+	Replicas    uint32         `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	Leaders     uint32         `protobuf:"varint,5,opt,name=leaders,proto3" json:"leaders,omitempty"`
+	DiskStalled bool           `protobuf:"varint,6,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
+	Alarms      []*NodeAlarm   `protobuf:"bytes,7,rep,name=alarms,proto3" json:"alarms,omitempty"`
+	RoundTrips  []*RoundTrip   `protobuf:"bytes,8,rep,name=round_trips,json=roundTrips,proto3" json:"round_trips,omitempty"` // to the peers that answer
+	Resources   *NodeResources `protobuf:"bytes,9,opt,name=resources,proto3" json:"resources,omitempty"`
+	// The node has just started, or resumed after a pause, so its links are still being set up.
+	Resuming      bool `protobuf:"varint,10,opt,name=resuming,proto3" json:"resuming,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -175,6 +177,13 @@ func (x *MembersReply) GetResources() *NodeResources {
 		return x.Resources
 	}
 	return nil
+}
+
+func (x *MembersReply) GetResuming() bool {
+	if x != nil {
+		return x.Resuming
+	}
+	return false
 }
 
 // RoundTrip is measured by the support requests to a peer.
@@ -1213,7 +1222,7 @@ const file_proto_activitypb_history_proto_rawDesc = "" +
 	"\n" +
 	"\x1eproto/activitypb/history.proto\x12\x11flotilla.activity\x1a\x17proto/metapb/meta.proto\")\n" +
 	"\x0eMembersRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x99\x03\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\xb5\x03\n" +
 	"\fMembersReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x123\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1d.flotilla.meta.NodeDescriptorR\x05nodes\x12-\n" +
@@ -1224,7 +1233,9 @@ const file_proto_activitypb_history_proto_rawDesc = "" +
 	"\x06alarms\x18\a \x03(\v2\x1c.flotilla.activity.NodeAlarmR\x06alarms\x12=\n" +
 	"\vround_trips\x18\b \x03(\v2\x1c.flotilla.activity.RoundTripR\n" +
 	"roundTrips\x12>\n" +
-	"\tresources\x18\t \x01(\v2 .flotilla.activity.NodeResourcesR\tresources\"w\n" +
+	"\tresources\x18\t \x01(\v2 .flotilla.activity.NodeResourcesR\tresources\x12\x1a\n" +
+	"\bresuming\x18\n" +
+	" \x01(\bR\bresuming\"w\n" +
 	"\tRoundTrip\x12\x12\n" +
 	"\x04peer\x18\x01 \x01(\x04R\x04peer\x12\x1f\n" +
 	"\vlast_micros\x18\x02 \x01(\x04R\n" +

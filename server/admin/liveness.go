@@ -43,7 +43,7 @@ func markResuming(
 	var why string
 	switch {
 	case awakeFor(own) < warmUp:
-		why = "is coming back: it has just started or resumed after a pause"
+		why = finding.ComingBack
 	case back != 0:
 		why = fmt.Sprintf("is running, but not all nodes have heard from it yet: %v has only just come back", back)
 	case s.GetUnheard():

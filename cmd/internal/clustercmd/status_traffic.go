@@ -30,11 +30,11 @@ type traffic struct {
 func fetchStatus(ctx context.Context, a *cli.App, c *client.Client) (s statusReport, err error) {
 	limited, cancel := context.WithTimeout(ctx, ops.Extend(c, trafficTimeout))
 	defer cancel()
-	var observed []observe.Finding
+	var observed health.Observed
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		if top, err := observe.New(c).Top(limited, observe.TopOptions{}); err == nil {
-			s.Traffic, observed = &traffic{top.Total, top.Coverage, top.WindowSeconds}, top.Findings
+			s.Traffic, observed = &traffic{top.Total, top.Coverage, top.WindowSeconds}, top.Observed()
 		}
 	})
 	var users health.Access
@@ -43,7 +43,7 @@ func fetchStatus(ctx context.Context, a *cli.App, c *client.Client) (s statusRep
 		cancel()
 	}
 	if wg.Wait(); err == nil && s.Traffic != nil {
-		s.Report = s.With(observed, s.Traffic.Answered...)
+		s.Report = s.With(observed)
 	}
 	if err == nil {
 		s.AddAccess(users)
