@@ -1,6 +1,7 @@
 package browser
 
 import (
+	"errors"
 	"flag"
 	"fmt"
 	"os"
@@ -8,6 +9,8 @@ import (
 
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 var readmePicture = flag.String("readme-picture", "", "save the README's picture of the Lab in this file")
@@ -55,7 +58,17 @@ func TestLabStory(t *testing.T) {
 	b.run(chromedp.EmulateViewport(narrowWindow, windowHeight))
 	b.waitFor("((e) => e.scrollWidth <= e.clientWidth)(document.querySelector('nav.pages'))")
 	b.run(chromedp.EmulateViewport(wideWindow, windowHeight))
+	b.visit("/activity/clients")
+	for _, name := range []string{"storefront", "checkout", "reports", "service-registry", "lab"} {
+		b.waitText("td", "demo-"+name+" 127.0.0.1:")
+	}
+	b.screenshot("demo-clients")
+	b.visit("/activity/hot")
+	b.waitText("tbody tr:first-child", "products/limited-edition-sneakers")
+	b.waitText("tr:has(.key[title^='orders/'])", "0.1/s0/s0.1/s") // one put in ten seconds
+	b.screenshot("demo-hot")
 	b.visit("/lab")
+	b.waitText(".lab-chapter", "split brain")
 	b.nextStep(1)
 	old := b.labLeader()
 	b.nextStep(2)
@@ -65,6 +78,7 @@ func TestLabStory(t *testing.T) {
 	b.nextStep(3)
 	b.waitText(".lab-title", fmt.Sprintf("n%d serves neither", old))
 	b.waitFor("[...document.querySelectorAll('.lab-request .badge')].filter((e) => e.textContent === 'not-leader').length === 4")
+	b.waitText(".lab-chapter", "prevents a split brain")
 	b.waitText(".stat-value", "Linearizable")
 	b.waitText(".lab-notes", "about half a million on average")
 	b.screenshot("lab-story")
@@ -92,7 +106,40 @@ func TestLabStory(t *testing.T) {
 	b.waitText(".lab-title", "is in charge")
 	b.waitText(".stat-value", "Linearizable")
 	b.click(".lab-story button", "Finish")
-	b.waitFor("import('/assets/api.js').then((api) => api.get('/api/status')).then((s) => { window.resumed = !s.paused_by; }), window.resumed")
+	b.waitReply("/api/status", "!r.paused_by")
+
+	// Another page suspends the story. Its button closes it, and keeps the user's own fault.
+	b.nextStep(1)
+	b.nextStep(2)
+	b.waitFor("(window.old = Number(document.querySelector('.lab-node.unplugged')?.dataset.node))")
+	b.eval("window.old", &old)
+	b.click("nav.pages a", "Events")
+	b.waitReply("/api/lab", "r.story.suspended && !r.nodes.some((n) => n.unplugged)")
+	b.waitReply("/api/status", "!r.paused_by")
+	b.click("nav.pages a", "Lab")
+	b.waitText(".lab-chapter", "You were away")
+	b.screenshot("lab-suspended")
+	b.nextStep(3)
+	b.waitText(".lab-title", "serves neither")
+	b.click(".lab-node:not(.unplugged, .leads) button", "Unplug")
+	b.waitFor("document.querySelectorAll('.lab-node.unplugged').length === 2")
+	b.click(".lab-story button", "Leave the story")
+	b.waitReply("/api/lab",
+		fmt.Sprintf("r.nodes.filter((n) => n.unplugged).length === 1 && !r.nodes[%d].unplugged", old-1))
+}
+
+// waitReply waits until a JavaScript expression is true of r, the reply of a route.
+func (b *tab) waitReply(path, condition string) {
+	b.t.Helper()
+	wait.NoError(b.t, condition, func() error {
+		var wrong string
+		b.eval(fmt.Sprintf(`import('/assets/api.js').then((api) => api.get(%q))
+			.then((r) => (%s) ? '' : JSON.stringify(r), (e) => e.message)`, path, condition), &wrong)
+		if wrong != "" {
+			return errors.New(wrong)
+		}
+		return nil
+	})
 }
 
 func (b *tab) saveReadmePicture() {

@@ -95,6 +95,7 @@ type lab struct {
 	stopMeasure context.CancelFunc
 	deposed     ids.NodeID // the old leader in the latest measurement
 	stopStep    context.CancelFunc
+	unplugged   ids.NodeID // by the story and still out, or outside
 
 	mu         sync.Mutex
 	nodes      [nodeCount + 1]Node // only Responding and Replica are set
@@ -104,6 +105,7 @@ type lab struct {
 	writeError string
 	story      Story
 	storyAt    time.Time // of the latest story command
+	shownAt    time.Time // of the latest request from a page
 	// mayHavePaused is set from the story's request to pause placement until it is resumed.
 	mayHavePaused bool
 }
@@ -117,6 +119,7 @@ func newLab(ctx context.Context, c *cluster, kv *client.Client) *lab {
 		l.tasks.Go(func() { l.poll(id) })
 	}
 	l.tasks.Go(func() { repeat(ctx, slowPoll, l.resumePlacement) })
+	l.tasks.Go(func() { repeat(ctx, slowPoll, l.suspendAbandonedStory) })
 	return l
 }
 
@@ -344,6 +347,9 @@ func (l *lab) apply(text string, change func() error) error {
 	l.log(true, "%s", text)
 	l.mu.Unlock()
 	err := change()
+	if w, _ := l.cluster.network.snapshot(); !w.unplugged[l.unplugged] {
+		l.unplugged = outside
+	}
 	for id := range allNodes {
 		l.wake[id].Give()
 	}

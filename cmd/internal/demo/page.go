@@ -19,13 +19,16 @@ func (d *Demo) AddLab(s *console.Server) {
 	s.AddPage(console.Page{
 		Name: "lab", Title: "Lab", Module: "/assets/lab/lab.js", Style: "/assets/lab/lab.css",
 	})
-	s.Handle("GET /api/lab", func(*http.Request) (any, error) { return d.lab.state(), nil })
+	s.Handle("GET /api/lab", func(*http.Request) (any, error) { return d.lab.show(), nil })
 	s.Handle("POST /api/lab/fault", func(r *http.Request) (any, error) {
 		var a Action
 		if err := console.ReadJSON(r, &a); err != nil {
 			return nil, err
 		}
 		return struct{}{}, httpError(d.lab.act(a))
+	})
+	s.Handle("POST /api/lab/story/suspend", func(*http.Request) (any, error) {
+		return struct{}{}, d.lab.suspendStory()
 	})
 	s.Handle("POST /api/lab/story", func(r *http.Request) (any, error) {
 		var command struct {

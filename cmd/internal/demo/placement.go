@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -18,11 +17,7 @@ import (
 // leader that the story has just introduced, or hand the range back to the old leader, which would
 // look like the wrong answer.
 
-const (
-	// storyIdle is how long an abandoned story keeps placement paused.
-	storyIdle = 5 * time.Minute
-	pausedBy  = "the Lab's guided story"
-)
+const pausedBy = "the Lab's guided story"
 
 // pausePlacement pauses placement until the story ends. Once it returns nil, placement does not
 // move the range's leader.
@@ -62,8 +57,7 @@ func pauseAndWait(ctx context.Context, a adminpb.AdminClient, id ids.RangeID) er
 // resumePlacement undoes pausePlacement if no story is open.
 func (l *lab) resumePlacement(ctx context.Context) {
 	l.mu.Lock()
-	open := l.story.Done+l.story.Running > 0 && time.Since(l.storyAt) < storyIdle
-	due := l.mayHavePaused && !open
+	due := l.mayHavePaused && !l.story.isOpen()
 	l.mayHavePaused = l.mayHavePaused && !due
 	l.mu.Unlock()
 	resume := func(ctx context.Context, a adminpb.AdminClient) error {

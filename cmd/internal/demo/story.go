@@ -18,6 +18,8 @@ import (
 //
 // The user may inject any fault between two steps. Each step therefore begins by arranging the
 // cluster as it needs it. A fault during a step interrupts the step, which can then be run again.
+//
+// However the user leaves the story, it undoes its own changes to the cluster, and keeps theirs.
 
 const (
 	// storyKey holds the name of the node that is in charge.
@@ -27,6 +29,11 @@ const (
 	maxShownValue = 40
 
 	stepTimeout = 30 * time.Second
+
+	// The story is suspended if no page has shown it for storyUnseen, as after its tab was closed, or
+	// if no step has begun for storyIdle.
+	storyUnseen = 10 * time.Second
+	storyIdle   = 5 * time.Minute
 )
 
 // The steps, in order.
@@ -47,6 +54,8 @@ type Story struct {
 	Rearranged bool `json:"rearranged,omitempty"`
 	// Outdated is set if the user has changed the cluster since the last step.
 	Outdated bool `json:"outdated,omitempty"`
+	// Suspended is set if the story has undone its changes, because the user was away.
+	Suspended bool `json:"suspended,omitempty"`
 
 	Old     ids.NodeID `json:"old"`
 	OldTerm uint64     `json:"old_term"`
@@ -96,23 +105,25 @@ func (l *lab) runStep(step int) error {
 	}
 	l.acting.Lock()
 	defer l.acting.Unlock()
+	if err := l.ctx.Err(); err != nil {
+		return err
+	}
+	if step == stepClosed {
+		return l.leaveStory(func(s *Story) { *s = Story{} })
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
-	case l.ctx.Err() != nil:
-		return l.ctx.Err()
-	case step <= stepMeet:
+	case step == stepMeet:
 		l.story = Story{}
 	case step != l.story.Done+1 || l.story.Running != 0:
 		return errOutOfTurn
 	}
 	l.stopStep()
-	if step == stepClosed {
-		return nil
-	}
 	l.story.Running, l.story.Error, l.storyAt = step, "", time.Now()
 	l.story.Outdated = false
-	next := l.story
+	next := l.story // it keeps Suspended until the step has restored the story's changes
+	l.story.Suspended = false
 	next.Done, next.Running, next.Rearranged = step, 0, false
 	ctx, stop := context.WithCancel(l.ctx)
 	l.stopStep = stop
@@ -127,10 +138,65 @@ func (l *lab) runStep(step int) error {
 		case err != nil:
 			l.story.Running, l.story.Error = 0, "This step failed: "+err.Error()+"."
 		default:
+			next.Suspended = false
 			l.story = next
 		}
 	})
 	return nil
+}
+
+// leaveStory stops the running step, changes the story's state, and plugs in the node that the
+// story has unplugged. resumePlacement undoes the rest. REQUIRES: acting is held.
+func (l *lab) leaveStory(update func(*Story)) error {
+	l.mu.Lock()
+	l.stopStep()
+	update(&l.story)
+	l.mu.Unlock()
+	id := l.unplugged
+	if id == outside {
+		return nil
+	}
+	text, change, err := l.plan(Action{Do: "plug", Node: id})
+	if change == nil {
+		return err
+	}
+	return l.apply(text, change)
+}
+
+// suspendStory leaves the story, but keeps its progress unless it is over.
+func (l *lab) suspendStory() error {
+	l.acting.Lock()
+	defer l.acting.Unlock()
+	if err := l.ctx.Err(); err != nil {
+		return err
+	}
+	return l.leaveStory(func(s *Story) {
+		if s.Running, s.Suspended = 0, true; s.Done == stepClosed || s.Done == stepPlug {
+			*s = Story{}
+		}
+	})
+}
+
+// isOpen reports whether the story needs the cluster as it has arranged it.
+func (s *Story) isOpen() bool { return s.Done+s.Running > 0 && !s.Suspended }
+
+// show returns the state for a page, which keeps the story open.
+func (l *lab) show() State {
+	l.mu.Lock()
+	l.shownAt = time.Now()
+	l.mu.Unlock()
+	return l.state()
+}
+
+// suspendAbandonedStory suspends a story that the user has left without a command.
+func (l *lab) suspendAbandonedStory(context.Context) {
+	l.mu.Lock()
+	age := time.Since(l.storyAt)
+	abandoned := l.story.isOpen() && (age > storyIdle || min(age, time.Since(l.shownAt)) > storyUnseen)
+	l.mu.Unlock()
+	if abandoned {
+		_ = l.suspendStory() // fails only if the demo is stopping
+	}
 }
 
 // interruptStory stops the running step. If the story is over, it closes it. REQUIRES: acting is
@@ -154,8 +220,12 @@ func (l *lab) interruptStory() {
 func (l *lab) arrange(ctx context.Context, text string, unplugged ids.NodeID) (bool, error) {
 	l.acting.Lock()
 	defer l.acting.Unlock()
-	if ctx.Err() != nil || l.cluster.isArranged(unplugged) {
+	if ctx.Err() != nil {
 		return false, ctx.Err()
+	}
+	defer func() { l.unplugged = unplugged }()
+	if l.cluster.isArranged(unplugged) {
+		return false, nil
 	}
 	return true, l.apply(text, func() error { return l.cluster.arrange(ctx, unplugged) })
 }
@@ -247,9 +317,16 @@ func (l *lab) unplugLeader(ctx context.Context, s *Story) error {
 	return err
 }
 
-// keepUnplugged restores the situation after the election, if the user has changed it.
+// keepUnplugged restores the situation after the election, if it has changed.
 func (l *lab) keepUnplugged(ctx context.Context, s *Story) (err error) {
-	s.Rearranged, err = l.arrange(ctx, "Leave only "+s.Old.String()+" unplugged", s.Old)
+	if s.Suspended {
+		if err := l.meetLeader(ctx, &Story{}); err != nil { // to pause placement again
+			return err
+		}
+		s.unpluggedAt = time.Now()
+	}
+	changed, err := l.arrange(ctx, "Leave only "+s.Old.String()+" unplugged", s.Old)
+	s.Rearranged = changed && !s.Suspended
 	if err == nil {
 		_, err = l.await(ctx, "the old leader responds", func(now *State) bool {
 			return now.node(s.Old).Responding && now.node(s.Old).Role != roleLeader

@@ -18,6 +18,9 @@ export default function mount(view) {
   const fault = (action, node, peer) => send('/api/lab/fault', { do: action, node, peer });
   const step = (n) => send('/api/lab/story', { step: n });
   const refresh = view.load(view.root, '/api/lab', (s) => page((state = s), fault, step), { every: 120 });
+  // The demo itself notices a closed tab, and makes up for a failure of this request.
+  const { pathname } = location;
+  view.signal.addEventListener('abort', () => location.pathname === pathname || post('/api/lab/story/suspend').catch(() => {}));
 
   view.shortcut('n', 'Run the next step of the story', () => state && step((state.story.done % 4) + 1));
   view.shortcut('h', 'Heal everything', () => fault('heal'));

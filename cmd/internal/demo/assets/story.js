@@ -14,7 +14,7 @@ const p = (...text) => h('p', text);
 const chapters = [
   () => ({
     title: 'Who is in charge?',
-    body: [p('Five nodes share a Raft log. Someone pulls the leader’s cable, and later plugs it back in. Who is in charge now, and can anyone have read stale data? Find out in four steps.')],
+    body: [p('Five nodes share a Raft log. Someone pulls the leader’s cable, and later plugs it back in. If it keeps serving while the others elect a new leader, the cluster has a ', h('b', 'split brain'), ': two leaders with different data. Can that happen? Find out in four steps.')],
     next: 'Start the story', busy: 'Finding the leader',
   }),
   (s, old) => ({
@@ -33,7 +33,8 @@ const chapters = [
   }),
   (s, old) => ({
     title: s.requests.some(served) ? `${old} served a request` : `${old} serves neither the write nor the read`,
-    body: [p(`A write needs a majority. A read needs a lease, which expires before the others can vote. ${old} has neither.`),
+    body: [p(`A write needs a majority. A read needs a lease, which expires before the others can vote. ${old} has neither.`,
+      !s.requests.some(served) && ' That prevents a split brain: a node may still claim to lead, but it cannot act on that.'),
       requests(s, old)],
     next: `Plug ${old} back in`, busy: 'Waiting for it to catch up',
   }),
@@ -46,9 +47,10 @@ const chapters = [
   }),
 ];
 
-const paused = () => ({
+const paused = (s) => ({
   title: 'The story is paused',
-  body: p('You have changed the cluster since the last step. The next step undoes your changes first.'),
+  body: p(s.outdated ? 'You have changed the cluster since the last step. The next step undoes your changes first.'
+    : 'You were away, so the story has undone its changes to the cluster. The next step repeats them first.'),
 });
 
 const served = (r) => r.code === 'ok' || r.code === 'not-found';
@@ -69,14 +71,15 @@ function requests(s, old) {
 }
 
 export function story(s, step) {
-  const chapter = { ...chapters[s.done](s, fmt.node(s.old), fmt.node(s.new)), ...s.outdated && paused() };
+  const isPaused = s.outdated || s.suspended;
+  const chapter = { ...chapters[s.done](s, fmt.node(s.old), fmt.node(s.new)), ...isPaused && paused(s) };
   const last = chapters.length - 1;
   const progress = h('span.lab-progress', { role: 'img', 'aria-label': `Step ${s.done} of ${last}` },
     chapters.slice(1).map((_, i) => h('i', { class: i < s.done && 'done' })));
   return ui.card({ title: 'Guided story', controls: progress },
     h('.lab-story', { 'data-step': s.done },
       h('.lab-chapter', { 'aria-live': 'polite' }, h('p.lab-title', chapter.title), chapter.body,
-        s.rearranged && !s.outdated && h('p.muted', 'This step first undid your changes to the cluster.'),
+        s.rearranged && !isPaused && h('p.muted', 'This step first undid your changes to the cluster.'),
         s.error && ui.notice('warn', s.error, ' Run it again.')),
       h('.row',
         h('button.button.primary', {
