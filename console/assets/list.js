@@ -19,7 +19,7 @@ const collator = new Intl.Collator('en', { numeric: true });
 //   pageSize   the most rows on a page
 //   draw(row)  renders a block in place of a table row; the columns then only sort
 //   notices    an element above the rows; like empty and controls, it has no handlers unless page is set
-//   help       a sentence below the rows, about their optional columns
+//   help       a sentence below the rows, about their columns
 //   onchange   is called after the parameters have changed
 //   page       {offset, limit, matched}, if the server has applied the parameters to the rows
 //
@@ -69,7 +69,7 @@ export function listCard(view, options) {
       && ui.search(options.search, query, (q) => change({ q }))],
   }, notices, body,
   ui.pager({ ...page, total: page.matched, onchange: (offset) => change({ offset: offset || '' }) }),
-  options.help && page.rows.length > 0 && h('p.list-help.optional', { key: 'help' }, options.help));
+  options.help && page.rows.length > 0 && h('p.list-help', { key: 'help' }, options.help));
 }
 
 // searchRows keeps the rows that contain every word of the query, in any case.

@@ -97,8 +97,9 @@ function listNodes(view) {
   view.root.append(ui.header('Nodes'), table);
   let status;
   let top;
-  const draw = () => render(table,
-    [nodeCard(view, status, top, { title: 'All nodes', pageSize: 50 }), dormancyCard(view, status)]);
+  const trouble = (f) => f.severity === 'problem' || (f.severity === 'warning' && f.nodes?.length > 0);
+  const draw = () => render(table, [h('.stack', findingList(status?.findings.filter(trouble))),
+    nodeCard(view, status, top, { title: 'All nodes', pageSize: 50 }), dormancyCard(view, status)]);
   view.poll('/api/status', (s) => { status = s; draw(); },
     { onError: (error) => status || top || render(table, ui.card({}, ui.errorState(error))) });
   view.poll('/api/top', (t) => { top = t; draw(); });

@@ -141,8 +141,10 @@ export const sortButton = (c, order) => h('button.sort',
 
 // table shows rows. A column is {title, cell(row)}, with optional flags:
 //
-//   num       align to the right        grow  take the remaining width, and truncate
-//   optional  hide on narrow screens    wrap  take the remaining width, and wrap
+//   num       align to the right
+//   grow      take the remaining width, and truncate
+//   wrap      take the remaining width, and wrap
+//   optional  on narrow screens, move to a second line of the row
 //
 // key(row) identifies a row across updates. href(row) makes the row a link, which j and k select.
 // Rows that can be many belong in listCard (list.js), which supplies order.
@@ -151,19 +153,28 @@ export function table({ columns, rows, key, href, order, empty: whenEmpty }) {
   const classes = (c) => ['num', 'grow', 'wrap', 'optional'].filter((f) => c[f]).join(' ') || null;
   const heading = (c) => h('th', { class: classes(c), scope: 'col', 'aria-sort': direction(c, order) },
     order && c.sort ? sortButton(c, order) : c.title);
+  const optional = columns.filter((c) => c.optional);
+  const secondLine = (attributes, items) => items.length > 0 && h('tr.second-line', attributes,
+    h('td', { colspan: columns.length - optional.length }, h('div', items)));
   const line = (row) => {
     const target = href?.(row);
-    return h('tr', { key: key?.(row), class: target && 'linked', onclick: target && followRow },
+    const onclick = target && followRow;
+    return [h('tr', { key: key?.(row), class: target && 'linked', onclick },
       columns.map((c, i) => h('td', { class: classes(c) },
-        target && i === 0 ? h('a.row-link', { href: target }, c.cell(row)) : c.cell(row))));
+        target && i === 0 ? h('a.row-link', { href: target }, c.cell(row)) : c.cell(row)))),
+    secondLine({ key: `second ${key?.(row)}`, onclick }, optional.map((c) => h('span', h('span.muted', c.title), h('span', c.cell(row)))))];
   };
+  const sortable = order ? optional.filter((c) => c.sort) : [];
   return h('.table-scroll', { key: 'table' }, h('table',
-    h('thead', h('tr', columns.map(heading))), h('tbody', rows.map(line))));
+    h('thead', h('tr', columns.map(heading)),
+      sortable.length > 0 && secondLine({}, ['Also sort by', sortable.map((c) => sortButton(c, order))])),
+    h('tbody', rows.map(line))));
 }
 
 function followRow(event) {
   if (event.target.closest('a, button, input') || !getSelection().isCollapsed) return;
-  event.currentTarget.querySelector('.row-link').click();
+  const row = event.currentTarget;
+  (row.matches('.second-line') ? row.previousSibling : row).querySelector('.row-link').click();
 }
 
 // pageButton is disabled without turn. It then stays in place and keeps the focus, so that pressing

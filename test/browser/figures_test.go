@@ -24,6 +24,13 @@ func TestRatesOfRangesClaimNoMorePrecisionThanTheyHave(t *testing.T) {
 		b.waitText(".list-help", "off by 5 a second or by 25%")
 		b.screenshot("rates-" + c.name)
 	}
+
+	// On a phone, the second line of a row sorts and links like the first.
+	b.run(chromedp.EmulateViewport(narrowWindow, windowHeight))
+	b.click(".second-line .sort", "Writes")
+	b.waitFor("location.search === '?sort=writes'")
+	b.click(".second-line span", "≈1.23k/s")
+	b.waitFor("location.pathname === '/ranges/2'")
 }
 
 func TestRangesWithManyReplicasFitAPhone(t *testing.T) {

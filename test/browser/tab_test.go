@@ -213,8 +213,16 @@ func (b *tab) prepare(edits string) {
 const clippedTables = `[...document.querySelectorAll('.table-scroll')]
 	.filter((e) => e.scrollWidth > e.clientWidth).map((e) => e.querySelector('thead').innerText)`
 
-// screenshot checks that the page fits both widths, and that its tables fit the wide one. With
-// -screenshots, it also saves NAME-THEME-WIDTH.png.
+// hiddenCells is JavaScript for the texts of table cells that are visible nowhere in their row.
+const hiddenCells = `[...document.querySelectorAll('tbody tr:not(.second-line) td')].filter((td) => {
+	const [row, words] = [td.parentNode, (text) => text.replace(/\s/g, '')];
+	const second = row.nextSibling?.matches('.second-line') && row.nextSibling.checkVisibility();
+	return row.checkVisibility() && !td.checkVisibility()
+		&& !words(second ? row.nextSibling.innerText : '').includes(words(td.textContent));
+}).map((td) => td.textContent)`
+
+// screenshot checks that the page fits both widths and hides no column, and that its tables fit the
+// wide one. With -screenshots, it also saves NAME-THEME-WIDTH.png.
 func (b *tab) screenshot(name string) {
 	b.t.Helper()
 	for _, width := range []int64{narrowWindow, wideWindow} {
@@ -224,7 +232,10 @@ func (b *tab) screenshot(name string) {
 		if overflow > 0 {
 			b.t.Errorf("%s is %d pixels too wide for a window of %d", name, overflow, width)
 		}
-		var clipped []string
+		var hidden, clipped []string
+		if b.eval(hiddenCells, &hidden); len(hidden) > 0 {
+			b.t.Errorf("%s hides these cells in a window of %d: %q", name, width, hidden)
+		}
 		if b.eval(clippedTables, &clipped); width == wideWindow && len(clipped) > 0 {
 			b.t.Errorf("%s has tables that are cut off in a window of %d: %q", name, width, clipped)
 		}
