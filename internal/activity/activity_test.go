@@ -124,7 +124,8 @@ func TestRatesOfKeysAndClientsAddUpToTheLoad(t *testing.T) {
 			}
 			// Single accesses in the oldest interval are left out once they count less than minCount.
 			want := perSecond * min(1, f.now.Seconds()/hotWindow.Seconds())
-			if math.Abs(keys-want) > 0.1*perSecond || f.now >= time.Second && math.Abs(clients-perSecond) > 0.01 {
+			if math.Abs(keys-want) > 0.1*perSecond ||
+				f.now >= time.Second && math.Abs(clients-perSecond) > 0.01 {
 				t.Fatalf("lifetime %d, after %v: the keys have %.2f/s, want %.2f; the clients have %.2f/s",
 					lifetime, f.now, keys, want, clients)
 			}

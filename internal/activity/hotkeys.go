@@ -13,11 +13,11 @@ import (
 
 // Hot keys are found in a random sample of the accesses. One access in 2^n is sampled, and counts
 // 2^n times. n follows the load, so that a node takes about samplesPerTick samples in each
-// interval: a quiet node counts every access, and the cost on a busy one is constant. When the table
-// is full, its colder half is evicted.
+// interval: a quiet node counts every access, and the cost on a busy one is constant. When the
+// table is full, its colder half is evicted.
 //
-// Every key's rate is its count in the last hotWindow, divided by that whole window, so the rates of
-// different keys and nodes can be added up.
+// Every key's rate is its count in the last hotWindow, divided by that whole window, so the rates
+// of different keys and nodes can be added up.
 
 const (
 	// samplesPerTick is enough to list a key with 1% of a node's requests.

@@ -30,8 +30,8 @@ func (s *Report) has(kind finding.Kind) bool {
 // Observed is the evidence from the nodes' activity records (package observe).
 type Observed struct {
 	Findings []finding.Finding
-	// Running lists the nodes that sent records. Resuming lists those of them that have just started,
-	// or resumed after a pause.
+	// Running lists the nodes that sent records. Resuming lists those of them that have just
+	// started, or resumed after a pause.
 	Running, Resuming []uint64
 }
 

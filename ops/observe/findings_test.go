@@ -123,7 +123,9 @@ func TestLinksAreJudgedOnlyOnceBothEndsHaveSettled(t *testing.T) {
 		"one way":   func(r *records) { r.states[0].Links[0].Silent = true },
 		"relayed":   func(r *records) { r.states[1].Links[1].Relay = 3 },
 		"no stream": func(r *records) { r.states[0].Links[0].NoStream = true },
-		"both ways": func(r *records) { r.states[0].Links[0].Silent, r.states[1].Links[1].Silent = true, true },
+		"both ways": func(r *records) {
+			r.states[0].Links[0].Silent, r.states[1].Links[1].Silent = true, true
+		},
 		"slow": func(r *records) {
 			r.states[0].RoundTrips[0].MinMicros, r.states[1].RoundTrips[1].MinMicros = 60_000, 60_000
 		},

@@ -34,7 +34,8 @@ func fetchStatus(ctx context.Context, a *cli.App, c *client.Client) (s statusRep
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		if top, err := observe.New(c).Top(limited, observe.TopOptions{}); err == nil {
-			s.Traffic, observed = &traffic{top.Total, top.Coverage, top.WindowSeconds}, top.Observed()
+			s.Traffic = &traffic{top.Total, top.Coverage, top.WindowSeconds}
+			observed = top.Observed()
 		}
 	})
 	var users health.Access

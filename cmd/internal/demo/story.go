@@ -30,8 +30,8 @@ const (
 
 	stepTimeout = 30 * time.Second
 
-	// The story is suspended if no page has shown it for storyUnseen, as after its tab was closed, or
-	// if no step has begun for storyIdle.
+	// The story is suspended if no page has shown it for storyUnseen, as after its tab was closed,
+	// or if no step has begun for storyIdle.
 	storyUnseen = 10 * time.Second
 	storyIdle   = 5 * time.Minute
 )
@@ -192,7 +192,8 @@ func (l *lab) show() State {
 func (l *lab) suspendAbandonedStory(context.Context) {
 	l.mu.Lock()
 	age := time.Since(l.storyAt)
-	abandoned := l.story.isOpen() && (age > storyIdle || min(age, time.Since(l.shownAt)) > storyUnseen)
+	unseen := min(age, time.Since(l.shownAt))
+	abandoned := l.story.isOpen() && (age > storyIdle || unseen > storyUnseen)
 	l.mu.Unlock()
 	if abandoned {
 		_ = l.suspendStory() // fails only if the demo is stopping

@@ -48,7 +48,9 @@ func TestEveryWayOutOfTheStoryPlugsItsNodeBackIn(t *testing.T) {
 				checker: loadtest.NewLiveChecker(historyPrefix, nil),
 				story:   Story{Done: stepUnplug}, unplugged: storyNode,
 			}
-			nodes.network.rewire(func(w *wiring) { w.unplugged[storyNode], w.unplugged[userNode] = true, true })
+			nodes.network.rewire(func(w *wiring) {
+				w.unplugged[storyNode], w.unplugged[userNode] = true, true
+			})
 			if err := c.do(l); err != nil {
 				t.Fatal(err)
 			}
