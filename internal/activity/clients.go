@@ -20,8 +20,6 @@ const (
 // maxNamedClients limits the memory for names. A connection beyond it stays unnamed.
 const maxNamedClients = 1 << 12
 
-var noName string
-
 // The protocols of clients.
 const (
 	Native   = "native"
@@ -138,7 +136,7 @@ func (c *Client) SetAgent(header func() []string) {
 		return
 	}
 	if c.Address == otherClients || c.all.count() > maxNamedClients {
-		c.name.Store(&noName)
+		c.name.Store(new(""))
 		return
 	}
 	// gRPC libraries append their own name, such as "grpc-go/1.80.0", to the application's.
