@@ -94,6 +94,9 @@ func TestAgesAndExpiriesFollowTheClustersClock(t *testing.T) {
 func TestTheEditorSetsKeepsAndRemovesATTL(t *testing.T) {
 	c := sharedCluster(t).Open()
 	const key = "ttl/key"
+	if _, err := c.Delete(t.Context(), []byte(key)); err != nil { // of an earlier run
+		t.Fatal(err)
+	}
 	b := openConsole(t, "/keys?new=1")
 	b.fill("Key", key)
 	b.fill("Value", "first")
