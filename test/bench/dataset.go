@@ -31,6 +31,20 @@ func (s *store) ensureDataset() string {
 	if !s.isEtcd {
 		name += fmt.Sprint("-", ranges)
 	}
+	return s.dataset(name, func() {
+		s.launch()
+		if !s.isEtcd {
+			s.presplit(ranges)
+		}
+		s.prepare("get")
+		s.awaitIdle()
+	})
+}
+
+// dataset returns the directory of the named dataset. If there is none, it creates it from what
+// load leaves in the store.
+func (s *store) dataset(name string, load func()) string {
+	b := s.b
 	if b.data == "" {
 		b.data = b.TempDir()
 	}
@@ -41,12 +55,7 @@ func (s *store) ensureDataset() string {
 	}
 	b.Logf("loading %s", dir)
 	b.must(os.RemoveAll(dir))
-	s.launch()
-	if !s.isEtcd {
-		s.presplit(ranges)
-	}
-	s.prepare("get")
-	s.awaitIdle()
+	load()
 	s.kill()
 	for _, n := range s.Nodes {
 		b.must(cloneDir(n.Data, filepath.Join(dir, fmt.Sprint("n", n.ID))))

@@ -77,7 +77,7 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
-	f.Func("parts", "`list` of measurements; against: loads, reads, writer, distant; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: idle, failures, random", o.setParts)
+	f.Func("parts", "`list` of measurements; against: loads, reads, writer, distant; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: backup, idle, scan, failures, random", o.setParts)
 	f.Func("protocols", "against, fairness, overload: `list` of protocols: etcd, flotilla; against, overload: also api; against: also api-json", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {
@@ -114,7 +114,7 @@ func (o *options) register(f *flag.FlagSet) {
 		o.nodeFlags = strings.Fields(list)
 		return nil
 	})
-	f.StringVar(&o.data, "data", "", "large, large-etcd, tail, memory: `directory` in which to keep loaded data for later runs")
+	f.StringVar(&o.data, "data", "", "large, large-etcd, tail, memory, million: `directory` in which to keep loaded data for later runs")
 	f.StringVar(&o.profiles, "profile", "", "`directory` in which to save the nodes' CPU profiles of each measurement")
 	f.StringVar(&o.bin, "bin", "", "directory of the binaries to measure (default: build this tree)")
 	f.StringVar(&o.other, "other", previousCommit, "against, fairness, interfaces, -beside other: a commit to build, or a directory of binaries named after their commit")

@@ -8,7 +8,9 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -38,10 +40,11 @@ type million struct {
 	client  *client.Client
 	results *table
 	driver  *testcluster.Node
+	agent   *backupAgent // nil without the backup part
 }
 
-// millionSection measures the cost of stored ranges, with a backup running. -duration and -rate are
-// those of the random puts.
+// millionSection measures the cost of stored ranges. -duration and -rate are those of
+// the random puts.
 func millionSection(b *bench) {
 	ranges := cmp.Or(b.ranges, 1_000_000)
 	m := &million{keys: loadtest.SplitKeys("user", ranges+1)}
@@ -49,8 +52,9 @@ func millionSection(b *bench) {
 	// number of ranges.
 	flags := append(fixedRanges(), "--cache-size=64MiB", "--max-loaded-replicas=10000")
 	m.store = b.newFlotilla(b.bin, "flotilla", flags...).withMemory(b.nodeMemory())
-	m.fabricate()
-	m.results = b.table(fmt.Sprintf("%s ranges with one key each, and a backup; one run.", count(ranges)),
+	m.KillOnCleanup()
+	m.restore(m.dataset(fmt.Sprintf("million-%dx%d", ranges, b.valueSize), m.fabricate))
+	m.results = b.table(fmt.Sprintf("%s ranges with one key each; one run.", count(ranges)),
 		"measure", "result")
 	m.timed("all nodes start: `status` is complete, s", func() {
 		for _, n := range m.Nodes {
@@ -60,17 +64,20 @@ func millionSection(b *bench) {
 	})
 	m.awaitRollout()
 	m.client = m.Open()
-	agent := m.startAgent()
-	m.timed("the first base backup, s", func() {
-		m.until("a base backup", func() bool { return agent.logged("base backup is complete") > 0 })
-	})
+	if slices.Contains(b.parts, "backup") {
+		m.startBackup()
+	}
 	if slices.Contains(b.parts, "idle") {
 		m.measureIdle()
 	}
 	used := m.startPuts(usedRate, m.usedKeys())
-	b.sleep(min(b.duration, forcedGCEvery) / 4)
-	m.memoryRows("with the load")
-	m.measureScan() // it also fills the client's range cache
+	if slices.Contains(b.parts, "idle") {
+		b.sleep(min(b.duration, forcedGCEvery) / 4)
+		m.memoryRows("with the load")
+	}
+	if slices.Contains(b.parts, "scan") {
+		m.measureScan() // it also fills the client's range cache
+	}
 	if slices.Contains(b.parts, "failures") {
 		m.measureFailures(used)
 	}
@@ -78,10 +85,19 @@ func millionSection(b *bench) {
 	if slices.Contains(b.parts, "random") {
 		m.measureRandomPuts()
 	}
-	m.results.row("the backup agent: peak resident MiB", count(agent.peakMiB()))
-	if agent.logged("the watch has ended") > 0 {
-		b.Errorf("the backup has fallen behind")
+	if m.agent != nil {
+		m.results.row("the backup agent: peak resident MiB", count(m.agent.peakMiB()))
+		if m.agent.logged("the watch has ended") > 0 {
+			b.Errorf("the backup has fallen behind")
+		}
 	}
+}
+
+func (m *million) startBackup() {
+	m.agent = m.startAgent()
+	m.timed("the first base backup, s", func() {
+		m.until("a base backup", func() bool { return m.agent.logged("base backup is complete") > 0 })
+	})
 }
 
 func (m *million) fabricate() {
@@ -225,6 +241,7 @@ func (m *million) longest(r loadResult) string {
 
 func (m *million) measureRandomPuts() {
 	const samples = 4
+	before, loads, started := m.cpuTimes(), m.counter(loadsMetric), m.counter(elections)
 	random := m.startPuts(m.b.rate, m.keys)
 	defer random.stop()
 	for i := 1; i <= samples; i++ {
@@ -237,6 +254,27 @@ func (m *million) measureRandomPuts() {
 	m.results.row("random puts: per second; p50, p99 and longest wait in ms; errors",
 		fmt.Sprintf("%d; %s, %s, %s; %d", m.b.rate, number(r.quantile(0.5)), number(r.quantile(0.99)),
 			m.longest(r), len(r.errors)))
+	perPut := func(total float64) string { return number(total / float64(len(r.latencies))) }
+	var costs []string
+	for i, after := range m.cpuTimes() {
+		costs = append(costs, perPut(float64((after - before[i]).Microseconds())))
+	}
+	m.results.row("per random put: CPU time of all nodes; of the backup agent; of the client, µs",
+		strings.Join(costs, "; "))
+	m.results.row("per random put: replicas loaded; elections",
+		perPut(m.counter(loadsMetric)-loads)+"; "+perPut(m.counter(elections)-started))
+}
+
+// cpuTimes returns the CPU time of the nodes, of the backup agent and of this process.
+func (m *million) cpuTimes() (times [3]time.Duration) {
+	times[0], _ = m.Usage()
+	if m.agent != nil {
+		times[1] = m.agent.cpu()
+	}
+	var own syscall.Rusage
+	m.b.must(syscall.Getrusage(syscall.RUSAGE_SELF, &own))
+	times[2] = time.Duration(own.Utime.Nano() + own.Stime.Nano())
+	return times
 }
 
 // putLoop is an open loop of puts to random keys.

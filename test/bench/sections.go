@@ -88,7 +88,7 @@ func otherSections() []section {
 		{name: "size", help: "restarts, repair, backup and deletion with real data; -duration is the outage",
 			run: sizeSection, defaults: "-duration 2m -rate 600 -memory 1024", needs: needsDiskForSize},
 		{name: "million", help: "a million dormant ranges with a backup; -duration and -rate are for the random puts",
-			run: millionSection, defaults: "-duration 10m -rate 500 -memory 2048 -parts idle,failures,random"},
+			run: millionSection, defaults: "-duration 10m -rate 500 -memory 2048 -parts backup,idle,scan,failures,random"},
 		{name: "spans", help: "starting a scan and a watch of 10,000 ranges from 50 ms away", run: spans},
 		{name: "scans", help: "scans and a deletion of 1,000 ranges, compared with the previous release",
 			run: scans, defaults: "-records 100000 -runs 5", needs: func(b *bench) { b.otherBuild() }},
