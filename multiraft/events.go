@@ -100,21 +100,21 @@ func (s *worker) continueWalk(w *eventWalk) bool {
 	if w.kind == eventOldDormantLogs {
 		return s.continueDormantWalk(w)
 	}
-	i, _ := s.position(w.next)
-	end := min(i+groupsPerPass, len(s.order))
-	for busy := 0; i < end && busy < eventsPerPass; i++ {
-		g := s.order[i]
+	done, visited, busy := true, 0, 0
+	s.order.Ascend(w.next, func(id ids.RangeID, g *Group) bool { // no event adds or removes a group
+		if visited == groupsPerPass || busy == eventsPerPass {
+			done, w.next = false, id
+			return false
+		}
+		visited++
 		// Halted groups also receive eventOldEntries, because their logs pin journal segments too.
 		if (g.live() || w.kind == eventOldEntries) && g.handleEvent(w.kind, w.node) ||
 			w.kind == eventSupported && g.repeatHalted(w.node) {
 			busy++
 		}
-	}
-	if i == len(s.order) {
 		return true
-	}
-	w.next = s.order[i].cfg.Range
-	return false
+	})
+	return done
 }
 
 // handleEvent delivers an event to a group, and reports whether the group had to act.

@@ -352,7 +352,7 @@ func (c *leaseChaos) checkQuiescent() {
 			c.fatalf("node %d has %d elections in progress; queued %d, urgent %d, unlikely %d",
 				id, s.electing, len(s.nominees)+len(s.recent), len(s.urgent), len(s.unlikely))
 		}
-		for _, g := range s.order {
+		for _, g := range s.order.Values() {
 			if g.nominated || g.electing || g.prioritized.Load() {
 				c.fatalf("node %d range %d: nominated %v, electing %v, prioritized %v",
 					id, g.cfg.Range, g.nominated, g.electing, g.prioritized.Load())
