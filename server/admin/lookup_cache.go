@@ -52,6 +52,8 @@ func (r cachedRange) size(start string) int {
 func (c *lookupCache) add(reply *adminpb.LookupReply, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	// Evicting neighbors takes few cache misses, and leaves runs that can answer a whole lookup.
+	victim := rand.IntN(c.byStart.Len() + 1)
 	for _, info := range reply.GetRanges() {
 		d := info.GetDescriptor_()
 		desc, err := proto.Marshal(d)
@@ -70,8 +72,8 @@ func (c *lookupCache) add(reply *adminpb.LookupReply, now time.Time) {
 			continue
 		}
 		for c.bytes += r.size(start); c.bytes > lookupCacheBytes; {
-			at, _, _ := c.byStart.GetAt(rand.IntN(c.byStart.Len()))
-			c.remove(at)
+			at, old, _ := c.byStart.DeleteAt(min(victim, c.byStart.Len()-1))
+			c.bytes -= old.size(at)
 		}
 		c.byStart.Set(start, r)
 	}
