@@ -1,6 +1,7 @@
 package dormant
 
 import (
+	"math/bits"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
@@ -26,16 +27,28 @@ type class struct {
 	agreeing uint16
 }
 
+// recentMillis is how old a confirmation may be for Follow to do without another. Advance runs
+// more often.
+const recentMillis = 2000
+
 // Follow confirms adjacent marks at ts, and then follows them. It calls started with the follower,
 // or else ended with the first mark that is not confirmed. ended is also called when the follower
 // ends other than by Stop, possibly before started. Both run on any goroutine, and must not block.
+//
+// Each load splits a follower in two, and each sleep joins them again, so most marks have just been
+// confirmed by all voters. Those need no round trip. That is safe, because Position returns only
+// what is confirmed, whatever ts was.
 //
 // REQUIRES: entries is not empty, and the clock has been advanced to ts.
 func (s *Set) Follow(
 	entries []*Entry, ts hlc.Timestamp, started func(*Follower), ended func(*Entry, Outcome),
 ) {
 	// With the agreement of every live voter, the follower survives the failure of one.
-	s.await(&waiter{entries: entries, ts: ts, thorough: true, finish: func(all []Outcome) func() {
+	w := &waiter{entries: entries, ts: ts, thorough: true}
+	if recent := hlc.New(max(ts.Wall()-recentMillis, 1), 0); s.allAgree(entries, recent) {
+		w.ts, w.thorough = recent, false
+	}
+	w.finish = func(all []Outcome) func() {
 		if i := slices.IndexFunc(all, func(o Outcome) bool { return o != Confirmed }); i >= 0 {
 			return func() { ended(entries[i], all[i]) }
 		}
@@ -48,7 +61,19 @@ func (s *Set) Follow(
 		end := entries[len(entries)-1].Mark.End()
 		f.entry = s.followers.Add([]byte(f.first.Mark.Start()), []byte(end), f)
 		return func() { started(f) }
-	}})
+	}
+	s.await(w)
+}
+
+// allAgree reports whether all other voters have agreed to the marks, and answered at or after ts.
+func (s *Set) allAgree(entries []*Entry, ts hlc.Timestamp) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	silent := func(p *peer) bool { return p.failing || p.through < ts }
+	return !slices.ContainsFunc(entries, func(e *Entry) bool {
+		return e.voters == nil || bits.OnesCount16(e.agreeing()) < len(e.voters.peers) ||
+			slices.ContainsFunc(e.voters.peers, silent)
+	})
 }
 
 // Position returns a timestamp at which all marks are confirmed, or 0 if the follower has ended.

@@ -155,6 +155,39 @@ func TestAFollowerThatStartsWithAFailingPeerEnds(t *testing.T) {
 	}
 }
 
+func TestOnlyRecentAgreementsOfAllVotersSpareAFollowerItsRoundTrip(t *testing.T) {
+	for name, tc := range map[string]struct {
+		meanwhile func(*network)
+		atOnce    bool
+	}{
+		"nothing happens": {func(*network) {}, true},
+		"a new mark":      {func(w *network) { w.sleep(1, 2) }, false},
+		"a voter loads":   {func(w *network) { w.load(2, 1); w.sets[1].Advance() }, false},
+		"a voter lapses":  {func(w *network) { w.lapse(2, true); w.sets[1].Advance() }, false},
+		"a voter fails":   {func(w *network) { w.down[2] = true; w.sets[1].Advance() }, false},
+	} {
+		for _, age := range []int64{0, recentMillis + 1} {
+			w := newNetwork()
+			w.sleep(1, 1)
+			w.sleep(2, 1)
+			s, started := w.sets[1], false
+			follow := func(id ids.RangeID, ts hlc.Timestamp) {
+				s.Follow([]*Entry{s.Get(id)}, ts, func(*Follower) { started = true }, func(*Entry, Outcome) {})
+			}
+			follow(1, s.cfg.Clock.NowOrLast())
+			follow(2, s.cfg.Clock.NowOrLast()) // it keeps the polls going
+			w.drain()
+			tc.meanwhile(w)
+			w.drain()
+			started = false
+			follow(1, hlc.New(1+age, 0))
+			if want := tc.atOnce && age == 0; started != want || (len(w.queue) == 0) != want {
+				t.Errorf("%s, after %d ms: started %v, with %d requests", name, age, started, len(w.queue))
+			}
+		}
+	}
+}
+
 // n2 and n3 can elect a leader without n1, and that leader writes above the clock of each. So
 // once both have dropped a mark, n1 must not confirm it above the later of their clocks.
 func TestAMarkIsNeverConfirmedAfterAMajorityHasDroppedIt(t *testing.T) {
