@@ -1,6 +1,8 @@
 package ranges
 
 import (
+	"time"
+
 	"github.com/flotilla-kv/flotilla/internal/dormant"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -42,7 +44,25 @@ func (t *Table) watchDormant(w *Watch) {
 			f.Stop()
 		}
 		w.wake()
-	}, w.endDormant)
+	}, w.endUnconfirmed)
+}
+
+// The watch of a range that has just gone to sleep returns at once, and may overtake the leader's
+// notice. Loading the range again would give the busy follower more to do, so for noticeWait the
+// client retries instead, every noticeRetry.
+const noticeWait, noticeRetry = 3 * time.Second, 100 * time.Millisecond
+
+// endUnconfirmed ends or refuses a watch because a mark is not confirmed.
+func (w *Watch) endUnconfirmed(e *dormant.Entry, why dormant.Outcome) {
+	t := w.table
+	asleep := t.cfg.Physical.Wall() - e.Mark.Header().Newest.Wall()
+	if why == dormant.Disputed && asleep >= 0 && asleep < noticeWait.Milliseconds() &&
+		t.dormancy.marks.Has(e) {
+		millis := uint32(noticeRetry.Milliseconds())
+		w.refuse(&kv.Response{Code: kv.CodeUnavailable, RetryAfterMillis: millis})
+		return
+	}
+	w.endDormant(e, why)
 }
 
 // isUnchanged reports whether a dormant range may be watched, and has no change for the watch.
