@@ -86,6 +86,8 @@ type Watch struct {
 	unknown *segment      // a segment whose subscription is unconfirmed
 	highest hlc.Timestamp // highest version received
 	next    hlc.Timestamp // lowest buffered version, or hlc.MaxTimestamp
+	// holding includes all segments with buffered changes, in the order of their first ones.
+	holding []*segment
 }
 
 // Segments returns the number of ranges that the watch follows. Changed may call it.
@@ -198,7 +200,7 @@ func (c *Core) stopWatch(now time.Duration, w *Watch) {
 			c.giveUp(&p.call.op)
 		}
 	}
-	w.segments = nil
+	w.segments, w.holding = nil, nil
 	// No later watch replaces this one in the feed of a node that has been removed.
 	for _, f := range c.watching.feeds {
 		if f.backup == w {

@@ -51,7 +51,7 @@ func (c *Core) noteDormancy(p *segment, r *kv.Response) {
 
 // splitAtAwake handles the end of a subscription, if one of its ranges is not dormant after all.
 // It returns false if the segment must be retried like any other.
-func (c *Core) splitAtAwake(now time.Duration, p *segment, r *kv.Response) bool {
+func (c *Core) splitAtAwake(now time.Duration, from ids.NodeID, p *segment, r *kv.Response) bool {
 	if r.Code != kv.CodeWrongRange {
 		return false
 	}
@@ -65,6 +65,11 @@ func (c *Core) splitAtAwake(now time.Duration, p *segment, r *kv.Response) bool 
 	}
 	// Each such response clears a hint, so the segment needs no backoff.
 	e.dormant = false
+	// The rest stays on this node, because another would first have to compare all its marks.
+	if rest := c.cache.find(e.end(), false); p.joined && bytes.Compare(e.end(), p.end) < 0 &&
+		rest != nil && rest.dormant && rest.holds(from) {
+		rest.leader = from
+	}
 	w, refusedJoin := p.watch, p.grown && !p.joined
 	if c.route(now, p); refusedJoin {
 		i, found := slices.BinarySearchFunc(w.segments, e.start,

@@ -83,6 +83,17 @@ func TestARunOfDormantRangesMovesToAnotherNodeAsAWhole(t *testing.T) {
 	}
 }
 
+func TestARunOfDormantRangesStaysOnItsNodeAroundARangeThatWakes(t *testing.T) {
+	t.Parallel()
+	f := dormantWatcher(t, 1)
+	was := f.watch.segments[0].feed.node
+	f.core.cache.find(key("k21"), false).leader = was%3 + 1
+	f.put("k20")
+	if f.untilSegments(3); f.watch.segments[2].feed.node != was {
+		t.Fatalf("the last part has moved from %v to %v", was, f.watch.segments[2].feed.node)
+	}
+}
+
 func TestARunOfDormantRangesLeavesANodeThatReachesNoMajority(t *testing.T) {
 	t.Parallel()
 	f := dormantWatcher(t, 3)

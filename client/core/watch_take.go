@@ -39,6 +39,7 @@ func (c *Core) arrived(now time.Duration, p *segment, r *kv.Response) {
 		}
 		if p.held == nil && len(changes) > 0 {
 			p.held = changes // saves a copy
+			p.watch.holding = append(p.watch.holding, p)
 		} else {
 			p.held = append(p.held, changes...)
 		}
@@ -67,7 +68,7 @@ func (c *Core) subscriptionEnded(now time.Duration, p *segment, r *kv.Response) 
 	c.unsubscribe(p, false)
 	c.learn(now, r)
 	e := c.cache.find(p.start, false)
-	if c.splitAtAwake(now, p, r) {
+	if c.splitAtAwake(now, from, p, r) {
 		return
 	}
 	switch r.Code {
@@ -153,10 +154,9 @@ func (c *Core) canPoll(now time.Duration) bool {
 }
 
 // reached returns the version up to which all changes have arrived. Segments only advance, so the
-// cached result is recomputed only when the slowest segment advances, or when it is unsubscribed,
-// since it may then have been merged into another segment.
+// cached result is recomputed only when the slowest segment advances, or after a join.
 func (w *Watch) reached() hlc.Timestamp {
-	if w.last == nil || w.last.id == 0 || w.last.at != w.lowest {
+	if w.last == nil || w.last.at != w.lowest {
 		w.last = slices.MinFunc(w.segments, func(p, q *segment) int {
 			return cmp.Compare(p.at, q.at)
 		})
@@ -214,7 +214,7 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 		return Batch{Version: w.taken}, true, nil
 	}
 	b.Version, w.next = low, hlc.MaxTimestamp
-	for _, p := range w.segments {
+	for _, p := range w.holding {
 		n := len(p.held)
 		if !w.Unordered {
 			n, _ = slices.BinarySearchFunc(p.held, low+1, func(ch Change, v hlc.Timestamp) int {
@@ -229,6 +229,7 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 			w.next = min(w.next, p.held[0].Version)
 		}
 	}
+	w.holding = slices.DeleteFunc(w.holding, func(p *segment) bool { return p.held == nil })
 	if !w.Backup && !w.WithLocks && !kv.WithinLock(w.Start, w.End) {
 		b.Changes = slices.DeleteFunc(b.Changes, func(ch Change) bool { return ch.Marks.OfLock() })
 	}
