@@ -44,7 +44,7 @@ type million struct {
 }
 
 // millionSection measures the cost of stored ranges. -duration and -rate are those of
-// the random puts.
+// the random puts, and -parts run in the order given.
 func millionSection(b *bench) {
 	ranges := cmp.Or(b.ranges, 1_000_000)
 	m := &million{keys: loadtest.SplitKeys("user", ranges+1)}
@@ -64,26 +64,17 @@ func millionSection(b *bench) {
 	})
 	m.awaitRollout()
 	m.client = m.Open()
-	if slices.Contains(b.parts, "backup") {
-		m.startBackup()
+	if !slices.Contains(b.parts, "scan") { // which does the same
+		m.timed("the client looks up all ranges, s", m.fillRangeCache)
 	}
-	if slices.Contains(b.parts, "idle") {
-		m.measureIdle()
+	parts := map[string]func(){
+		"backup": m.startBackup, "idle": m.measureIdle, "scan": m.measureScan,
+		"failures": m.measureFailures, "random": m.measureRandomPuts,
 	}
-	used := m.startPuts(usedRate, m.usedKeys())
-	if slices.Contains(b.parts, "idle") {
-		b.sleep(min(b.duration, forcedGCEvery) / 4)
-		m.memoryRows("with the load")
-	}
-	if slices.Contains(b.parts, "scan") {
-		m.measureScan() // it also fills the client's range cache
-	}
-	if slices.Contains(b.parts, "failures") {
-		m.measureFailures(used)
-	}
-	used.stop()
-	if slices.Contains(b.parts, "random") {
-		m.measureRandomPuts()
+	for _, name := range b.parts {
+		if part := parts[name]; part != nil {
+			part()
+		}
 	}
 	if m.agent != nil {
 		m.results.row("the backup agent: peak resident MiB", count(m.agent.peakMiB()))
@@ -159,12 +150,16 @@ func (m *million) statusIsComplete() bool {
 func (m *million) measureIdle() {
 	window := min(m.b.duration, forcedGCEvery)
 	m.b.sleep(window / 4)
-	defer m.profile("idle", 0, window)()
+	profiled := m.profile("idle", 0, window)
 	before, _ := m.Usage()
 	m.b.sleep(window)
 	after, _ := m.Usage()
 	m.results.row("idle: CPU time of all nodes, % of a core",
 		number(100*(after-before).Seconds()/window.Seconds()))
+	profiled()
+	defer m.startPuts(usedRate, m.usedKeys()).stop()
+	m.b.sleep(window / 4)
+	m.memoryRows("with the load")
 }
 
 func (m *million) memoryRows(when string) {
@@ -183,6 +178,7 @@ func (m *million) memoryRows(when string) {
 }
 
 func (m *million) measureScan() {
+	defer m.startPuts(usedRate, m.usedKeys()).stop()
 	before, rows := m.counter(loadsMetric), 0
 	defer m.profile("scan", 0, 10*time.Second)()
 	m.timed("a scan of all keys, s", func() {
@@ -197,17 +193,35 @@ func (m *million) measureScan() {
 	m.results.row("the replicas that it loads", count(int(m.counter(loadsMetric)-before)))
 }
 
-func (m *million) measureFailures(used *putLoop) {
-	cold := m.startPuts(dormantRate, m.keys)
+// fillRangeCache reads enough keys for the client to look up all ranges. That loads none.
+func (m *million) fillRangeCache() {
+	const readers, rangesPerLookup = 8, 64
+	var reading errgroup.Group
+	reading.SetLimit(readers)
+	for keys := range slices.Chunk(m.keys, rangesPerLookup) {
+		reading.Go(func() error {
+			_, err := m.client.Get(m.b.ctx, keys[0])
+			return err
+		})
+	}
+	m.b.must(reading.Wait())
+}
+
+func (m *million) measureFailures() {
+	used, cold := m.startPuts(usedRate, m.usedKeys()), m.startPuts(dormantRate, m.keys)
+	defer used.stop()
 	defer cold.stop()
+	waits := func(name string) {
+		m.results.row(name+": the longest wait in used ranges; in dormant ones, ms",
+			m.longest(used.take())+"; "+m.longest(cold.take()))
+	}
 	fail := func(name string, victim *testcluster.Node, meanwhile func()) {
 		m.b.sleep(2 * time.Second)
 		used.take()
 		cold.take()
 		victim.Kill()
 		meanwhile()
-		m.results.row(name+": the longest wait in used ranges; in dormant ones, ms",
-			m.longest(used.take())+"; "+m.longest(cold.take()))
+		waits(name)
 		began := time.Now()
 		victim.Start()
 		m.until("readiness", func() bool { return isReady(victim) })
@@ -220,10 +234,12 @@ func (m *million) measureFailures(used *putLoop) {
 	fail("a node is killed", other, func() { m.b.sleep(10 * time.Second) })
 	m.until("a complete status", m.statusIsComplete)
 	old := m.driver
-	fail("the driver is killed", old, func() {
+	fail("the next 10 s, in which all leaders report again", old, func() {
 		m.timed("the driver is killed: `status` is complete, s", func() {
 			m.until("a new driver", func() bool { return m.statusIsComplete() && m.driver != old })
 		})
+		waits("the driver is killed")
+		m.b.sleep(10 * time.Second)
 	})
 }
 
