@@ -89,6 +89,9 @@ type rangeCache struct {
 	entries *btree.BTreeG[slot] // nil while empty
 	bytes   int
 	hand    []byte // where the next eviction starts
+	// found is the last result of find, or nil. A step looks for the same key several times, and
+	// each search of a large tree takes dozens of cache misses.
+	found *entry
 	// orphans are the gates of evicted or suspect entries. Their subrequests are rerouted at the
 	// end of the step.
 	orphans []*gate
@@ -136,15 +139,23 @@ func (rc *rangeCache) overlapping(start, end []byte, visit func(*entry) bool) {
 // find returns the entry that holds key or, for reverse, the keys just below
 // it; nil if that is not cached.
 func (rc *rangeCache) find(key []byte, reverse bool) *entry {
-	e := rc.predecessor(key, reverse)
-	if e == nil {
-		return nil
-	}
-	c := bytes.Compare(key, e.end())
-	if c < 0 || (reverse && c == 0) {
+	if e := rc.found; e != nil && e.covers(key, reverse) {
 		return e
 	}
-	return nil
+	e := rc.predecessor(key, reverse)
+	if e == nil || !e.covers(key, reverse) {
+		return nil
+	}
+	rc.found = e
+	return e
+}
+
+// covers reports whether the range holds key or, for reverse, the keys just below it.
+func (e *entry) covers(key []byte, reverse bool) bool {
+	if reverse {
+		return bytes.Compare(e.start, key) < 0 && bytes.Compare(key, e.limit) <= 0
+	}
+	return bytes.Compare(e.start, key) <= 0 && bytes.Compare(key, e.limit) < 0
 }
 
 // isBoundary reports whether a cached range begins or ends at key.
@@ -197,7 +208,7 @@ func (rc *rangeCache) merge(d *metapb.RangeDescriptor, leader ids.NodeID) bool {
 func (rc *rangeCache) remove(e *entry) {
 	rc.orphan(e)
 	rc.entries.Delete(slot{start: e.start})
-	rc.bytes -= e.size()
+	rc.bytes, rc.found = rc.bytes-e.size(), nil
 }
 
 // evict removes the entry under the clock hand.
