@@ -57,7 +57,7 @@ func (o *options) setParts(list string) error {
 	for _, name := range o.parts {
 		others := []string{
 			"requests", "neighbors", "failures", "random", "loads", "reads", "writer", "distant",
-			"backup", "scan",
+			"backup", "scan", "driver",
 		}
 		if backupParts()[name] == nil && !slices.Contains(others, name) {
 			return fmt.Errorf("%q is not base, throughput, recovery, idle, %s", name, strings.Join(others, ", "))

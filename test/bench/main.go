@@ -77,7 +77,7 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
-	f.Func("parts", "`list` of measurements; against: loads, reads, writer, distant; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: backup, idle, scan, failures, random", o.setParts)
+	f.Func("parts", "`list` of measurements; against: loads, reads, writer, distant; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: backup, idle, scan, failures, driver, random", o.setParts)
 	f.Func("protocols", "against, fairness, overload: `list` of protocols: etcd, flotilla; against, overload: also api; against: also api-json", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {

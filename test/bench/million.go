@@ -64,14 +64,19 @@ func millionSection(b *bench) {
 	})
 	m.awaitRollout()
 	m.client = m.Open()
+	var filling errgroup.Group
 	if !slices.Contains(b.parts, "scan") { // which does the same
-		m.timed("the client looks up all ranges, s", m.fillRangeCache)
+		filling.Go(m.fillRangeCache)
 	}
 	parts := map[string]func(){
 		"backup": m.startBackup, "idle": m.measureIdle, "scan": m.measureScan,
-		"failures": m.measureFailures, "random": m.measureRandomPuts,
+		"failures": func() { m.measureFailures(true) }, "random": m.measureRandomPuts,
+		"driver": func() { m.measureFailures(false) },
 	}
 	for _, name := range b.parts {
+		if name != "backup" {
+			b.must(filling.Wait())
+		}
 		if part := parts[name]; part != nil {
 			part()
 		}
@@ -194,7 +199,7 @@ func (m *million) measureScan() {
 }
 
 // fillRangeCache reads enough keys for the client to look up all ranges. That loads none.
-func (m *million) fillRangeCache() {
+func (m *million) fillRangeCache() error {
 	const readers, rangesPerLookup = 8, 64
 	var reading errgroup.Group
 	reading.SetLimit(readers)
@@ -204,10 +209,11 @@ func (m *million) fillRangeCache() {
 			return err
 		})
 	}
-	m.b.must(reading.Wait())
+	return reading.Wait()
 }
 
-func (m *million) measureFailures() {
+// measureFailures kills the driver's node, and before that another if both is set.
+func (m *million) measureFailures(both bool) {
 	used, cold := m.startPuts(usedRate, m.usedKeys()), m.startPuts(dormantRate, m.keys)
 	defer used.stop()
 	defer cold.stop()
@@ -230,8 +236,10 @@ func (m *million) measureFailures() {
 		m.results.row("its restart: ready; `health --rollout` passes, s",
 			number(ready.Seconds())+"; "+number(time.Since(began).Seconds()))
 	}
-	other := m.Nodes[(slices.Index(m.Nodes, m.driver)+1)%len(m.Nodes)]
-	fail("a node is killed", other, func() { m.b.sleep(10 * time.Second) })
+	if both {
+		other := m.Nodes[(slices.Index(m.Nodes, m.driver)+1)%len(m.Nodes)]
+		fail("a node is killed", other, func() { m.b.sleep(10 * time.Second) })
+	}
 	m.until("a complete status", m.statusIsComplete)
 	old := m.driver
 	fail("the next 10 s, in which all leaders report again", old, func() {
