@@ -172,7 +172,8 @@ func TestOnlyRecentAgreementsOfAllVotersSpareAFollowerItsRoundTrip(t *testing.T)
 			w.sleep(2, 1)
 			s, started := w.sets[1], false
 			follow := func(id ids.RangeID, ts hlc.Timestamp) {
-				s.Follow([]*Entry{s.Get(id)}, ts, func(*Follower) { started = true }, func(*Entry, Outcome) {})
+				s.Follow([]*Entry{s.Get(id)}, ts, func(*Follower) { started = true },
+					func(*Entry, Outcome) {})
 			}
 			follow(1, s.cfg.Clock.NowOrLast())
 			follow(2, s.cfg.Clock.NowOrLast()) // it keeps the polls going
