@@ -86,6 +86,7 @@ type sleeper struct {
 	gcDue  atomic.Int64  // when its oldest garbage can be collected, in Unix milliseconds, or 0
 	// sleptAt is the wall time of the mark from which it was loaded, or 0. It is immutable.
 	sleptAt int64
+	heldDue int64 // see clearGCDue
 	// mark is set in a view: a stand-in for a dormant replica, which has no group and serves one
 	// read. It is immutable.
 	mark *dormant.Entry

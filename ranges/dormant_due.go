@@ -74,6 +74,9 @@ func (r *Replica) dueTimes(s *state) (due multiraft.Sleep, ok bool) {
 	if earlier := r.sleeper.gcDue.Load(); earlier != 0 {
 		due.GCDue = min(due.GCDue, earlier)
 	}
+	if held := r.sleeper.heldDue; held > r.table.heldAfter() {
+		due.GCDue = min(due.GCDue, held)
+	}
 	return due, true
 }
 
@@ -82,10 +85,19 @@ func (r *Replica) collectIfDue(s *state) {
 	if due := r.sleeper.gcDue.Load(); due == 0 || due > r.table.cfg.Physical.Wall() {
 		return
 	}
-	if r.sleeper.gcDue.Store(0); s.data.Stats.MayHaveGarbage() {
+	if r.clearGCDue(); s.data.Stats.MayHaveGarbage() {
 		r.maint.gcEligible = true
 		r.revisit()
 		r.recount()
+	}
+}
+
+// clearGCDue runs on the Raft worker when garbage gets its pass. If a backup holds that garbage,
+// the next mark keeps its due time. A new time would make it wait for a later checkpoint.
+func (r *Replica) clearGCDue() {
+	z, heldAfter := &r.sleeper, r.table.heldAfter()
+	if due := z.gcDue.Swap(0); due > heldAfter && z.heldDue <= heldAfter {
+		z.heldDue = due
 	}
 }
 

@@ -184,3 +184,36 @@ func TestMuchDormantGarbageDoesNotWaitForASecondWindow(t *testing.T) {
 		t.Errorf("the range has %v", w.storedStats(2))
 	}
 }
+
+func TestLoadsDoNotMakeGarbageWaitForALaterCheckpoint(t *testing.T) {
+	t.Parallel()
+	for _, loads := range []int{0, 2} {
+		w := withLimits(t, func(c *Config) { c.GCWindow = 4 * time.Second })
+		checkpoint := w.leader(2).put("k", "old")
+		live := func(seconds int) {
+			for range seconds {
+				for _, n := range w.nodes[1:] {
+					n.table.ProtectBackups(checkpoint)
+				}
+				w.live(1)
+			}
+		}
+		live(1)
+		w.leader(2).put("k", "new")
+		live(2)
+		next := w.nodes[1].stamp()
+		live(12) // the loaded leader fails to collect
+		w.limits = map[ids.NodeID]int{1: 0, 2: 0, 3: 0}
+		for live(4); loads > 0; loads-- {
+			w.nodes[1].table.Wake([]uint64{2})
+			live(5)
+		}
+		if before := w.storedStats(2); before.Versions != 2 {
+			t.Fatalf("during the hold the range has %v", before)
+		}
+		checkpoint = next
+		if live(12); w.storedStats(2).Versions != 1 {
+			t.Errorf("after %d loads the range has %v", w.loads(), w.storedStats(2))
+		}
+	}
+}

@@ -176,7 +176,7 @@ func (c *gcPass) end(complete bool) {
 			return
 		}
 		c.r.maint.gcEligible = false
-		c.r.sleeper.gcDue.Store(0)
+		c.r.clearGCDue()
 		// schedule another pass for garbage that is still too recent to collect
 		c.r.queueForGC(c.r.state.Load())
 		return
