@@ -30,6 +30,8 @@ var (
 	oddNumberPattern = regexp.MustCompile(
 		`(?i)^\s*(|-|\?|n/?a|nan|null|nil|none|unknown|\\N|[-+]?inf(inity)?|#\pL.*|` +
 			`.*\d[.,]\d.*|\PL*\p{Nd}\PL*)\s*$`)
+	// settingPattern matches a value that names no column: a boolean, a path, a URL or an address.
+	settingPattern = regexp.MustCompile(`(?i)^\s*(true|false|/\S+|\S+(://|@|\.\w+\.)\S+)\s*$`)
 )
 
 // checkHeaderRows returns an error if the header probably has more rows than the options say. The
@@ -84,19 +86,34 @@ func continuesHeader(above, r Row, below []Row) bool {
 	}
 	_, names := namesColumns(r)
 	switch {
+	case bytes.EqualFold(r.Key, r.Value) && !annotates(r): // as in a table of translations
+		return false
 	case names, columnPattern.Match(r.Key) && columnPattern.Match(r.Value),
 		annotates(r) && !nearlyAll(annotates):
 		return true
-	case oddNumberPattern.Match(r.Value), numberPattern.Match(r.Value):
+	case oddNumberPattern.Match(r.Value), numberPattern.Match(r.Value),
+		settingPattern.Match(r.Value),
+		slices.ContainsFunc(below, func(b Row) bool { return resembles(r, b) }):
 		return false
 	case nearlyAll(func(b Row) bool { return numberPattern.Match(b.Value) }):
 		return true
 	}
 	// A cell that spans two rows is often repeated.
-	repeats := bytes.EqualFold(above.Key, r.Key) ||
-		bytes.EqualFold(above.Value, r.Value) &&
-			!slices.ContainsFunc(below, func(b Row) bool { return bytes.Equal(b.Value, r.Value) })
+	repeats := bytes.EqualFold(above.Key, r.Key) || bytes.EqualFold(above.Value, r.Value)
 	return isLabels(r) && (repeats ||
-		nearlyAll(func(b Row) bool { return !labelPattern.Match(b.Key) }) ||
-		nearlyAll(func(b Row) bool { return !labelPattern.Match(b.Value) }))
+		nearlyAll(func(b Row) bool { return isData(b.Key) }) ||
+		nearlyAll(func(b Row) bool { return isData(b.Value) }))
+}
+
+// isData reports whether a cell is of another kind than a label. Text that is only longer is not.
+func isData(cell []byte) bool {
+	return !labelPattern.Match(cell) && bytes.ContainsAny(cell, "0123456789@{[")
+}
+
+// resembles reports whether two different rows have the same value, or keys in one namespace, such
+// as db.host and db.port. A numbered key does not count: user_id may well be above user_1.
+func resembles(a, b Row) bool {
+	namespace := a.Key[:bytes.IndexAny(a.Key, "./:_-")+1]
+	return !bytes.Equal(a.Key, b.Key) && (bytes.Equal(a.Value, b.Value) ||
+		len(namespace) > 1 && bytes.HasPrefix(b.Key, namespace) && !isData(b.Key))
 }

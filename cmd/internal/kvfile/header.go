@@ -8,15 +8,18 @@ import (
 
 // headerRow is a row of the header, in the form of fields.
 type headerRow struct {
-	line int64
+	line, end int64 // its first and last line
 	fields
 }
 
 // addHeaderRow adds the current row to the header. Any of its rows may name the columns.
 func (s *Reader) addHeaderRow() {
 	f := &s.fields
-	s.headers = append(s.headers,
-		headerRow{s.rowStart, fields{text: bytes.Clone(f.text), ends: slices.Clone(f.ends)}})
+	if len(s.headers) > 0 && s.rowStart > s.headers[len(s.headers)-1].end+1 {
+		s.notes = append(s.notes, fmt.Sprintf("line %d was skipped as a header, because --header-rows does not count empty rows; if it is a record, import the file again with fewer", s.rowStart))
+	}
+	cells := fields{text: bytes.Clone(f.text), ends: slices.Clone(f.ends)}
+	s.headers = append(s.headers, headerRow{s.rowStart, s.Line, cells})
 	s.width = max(s.width, len(f.ends))
 	key, value := s.column("key"), s.column("value")
 	if key >= 0 && value >= 0 && len(s.columns) == 0 {

@@ -30,6 +30,8 @@ func TestNoRowOfAHeaderIsImported(t *testing.T) {
 		{"Details,Place\nuser_id,city\n", words},
 		{"Person,Home\nkey,value\n", words},
 		{"name,city\n----,----\n", words},
+		{"name,city\ntext,text\n", words},
+		{"Kunde,Summe\nuser_nr,EUR/kg\n", "user_2,1\nuser_1,2\n"},
 		{"name,city\nvarchar(20),text\n", words},
 	} {
 		for _, separator := range []string{",", ";", "\t"} {
@@ -56,6 +58,7 @@ func TestNoRowOfAHeaderIsImported(t *testing.T) {
 
 func TestNoRecordIsTakenForAHeader(t *testing.T) {
 	t.Parallel()
+	prose := strings.Repeat("word ", 20)
 	for _, c := range []struct {
 		header, records string
 		options         Options
@@ -70,6 +73,13 @@ func TestNoRecordIsTakenForAHeader(t *testing.T) {
 		{"key,value\n", "user/1,Al\nuser/2,7\nuser/3,8\n", Options{Header: new(true)}},
 		{"key,value\n", "host,localhost\nport,80\nmode,fast\n", Options{Header: new(true)}},
 		{"key,value\n", "host,localhost\nport,80\nlimit,5\n", Options{HeaderRows: 1}},
+		{"key,value\n", "debug,false\nport,80\nlimit,5\n", Options{Header: new(true)}},
+		{"key,value\n", "home,https://x.org\nport,80\nlimit,5\n", Options{Header: new(true)}},
+		{"key,value\n", "host,db1.x.org\nport,80\nlimit,5\n", Options{Header: new(true)}},
+		{"key,value\n", "db.user,shop\ndb.port,80\nlimit,5\n", Options{Header: new(true)}},
+		{"key,value\n", "al,unlimited\nbo,1\ncy,2\ndi,3\ned,unlimited\n", Options{Header: new(true)}},
+		{"", "save,Save\nemail,Email\nname,Name\ncancel,Cancel\n", Options{}},
+		{"", "pear,a fruit\nfig,a tree\n" + strings.Repeat("ant,"+prose+"\n", 4), Options{}},
 		{"", "bo,Rome\nal,Rome\ncy,Oslo\n", Options{}},
 		{"", "al,Rome\nal,Oslo\ncy,Bern\n", Options{}},
 		{"Prices,\nkey,value\n", "b,1\na,2\n", Options{HeaderRows: 2}},
@@ -78,6 +88,23 @@ func TestNoRecordIsTakenForAHeader(t *testing.T) {
 		want, _ := readWith(t, c.records, Options{Header: new(false)})
 		if got, err := readWith(t, c.header+c.records, c.options); err != nil || got != want || got == "" {
 			t.Errorf("%q is read as %s: %v", c.header+c.records, got, err)
+		}
+	}
+}
+
+func TestAnEmptyRowInAHeaderIsNoted(t *testing.T) {
+	t.Parallel()
+	for header, want := range map[string]bool{"a,b\n,\n": true, "a,b\n\n": true, "\n\"a\nb\",c\n": false} {
+		s, err := Open(t.Context(), strings.NewReader(header+"bo,Rome\nal,Oslo\n"),
+			&Options{Header: new(true), HeaderRows: 2})
+		if err == nil {
+			_, err = s.Next()
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		if strings.Contains(fmt.Sprint(s.Notes()), "empty rows") != want {
+			t.Errorf("%q: %q", header, s.Notes())
 		}
 	}
 }
