@@ -25,8 +25,11 @@ func parseExpiry(field json.RawMessage, zone *time.Location) (time.Time, error) 
 		return time.Time{}, nil
 	}
 	var text string
-	_ = json.Unmarshal(field, &text) // any other type leaves it empty, which is not a time
-	t, err := humanize.ParseTime(text, zone)
+	_ = json.Unmarshal(field, &text)         // any other type leaves it empty, which is not a time
+	t, err := time.Parse(time.RFC3339, text) // as in an export, and much faster
+	if err != nil {
+		t, err = humanize.ParseTime(text, zone)
+	}
 	switch {
 	case errors.Is(err, humanize.ErrNoZone):
 		return t, fmt.Errorf("expires %q %w: name it with --time-zone, such as UTC, local or Europe/Berlin", text, err)
