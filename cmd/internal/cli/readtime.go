@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	_ "time/tzdata" // the container image and Windows have no database of time zones
 
 	"github.com/spf13/cobra"
 
