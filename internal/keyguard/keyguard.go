@@ -31,7 +31,7 @@ func CheckFile(path string) error {
 	if isContainerSecret(resolved, string(mounts)) {
 		return nil
 	}
-	return fmt.Errorf("every user can read %s (mode %04o): run chmod o= on it, and chown it to the user that needs the key", resolved, info.Mode().Perm())
+	return fmt.Errorf("every user can read %s (mode %04o): run chmod o= on it, and chown it to the user that needs the key; if its file system has no modes, pass the key through a pipe", resolved, info.Mode().Perm())
 }
 
 // isContainerSecret reports whether a container runtime has provided the file. Such a file is
