@@ -18,10 +18,21 @@ const (
 	outputDelay = time.Second
 )
 
+// Leftovers says what becomes of the processes that a successful command leaves running.
+type Leftovers string
+
+const (
+	// KeepDaemons kills those that have not started their own session.
+	KeepDaemons Leftovers = "keep-daemons"
+	// KeepAll suits a login, which may have started the user's browser.
+	KeepAll Leftovers = "keep-all"
+)
+
 // Run runs a command line without a shell, and returns its standard output. The error begins with
 // the name of the program, and never quotes the arguments or the standard output. The command can
-// prompt on the terminal. Its processes end with the call or with this process (see supervisor.go).
-func Run(ctx context.Context, line string) ([]byte, error) {
+// prompt on the terminal. Unless it succeeds, its processes end with the call or with this process
+// (see supervisor.go).
+func Run(ctx context.Context, line string, leftovers Leftovers) ([]byte, error) {
 	args := SplitWords(line)
 	if len(args) == 0 {
 		return nil, errors.New("is empty")
@@ -32,7 +43,7 @@ func Run(ctx context.Context, line string) ([]byte, error) {
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	cmd.WaitDelay = outputDelay
-	err := runSupervised(ctx, cmd)
+	err := runSupervised(ctx, cmd, leftovers)
 	_, exited := errors.AsType[*exec.ExitError](err)
 	switch {
 	case ctx.Err() != nil:

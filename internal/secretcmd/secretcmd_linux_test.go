@@ -28,7 +28,7 @@ func TestMain(m *testing.M) {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), unix.SIGINT, unix.SIGTERM)
 	defer stop()
-	out, err := Run(ctx, line)
+	out, err := Run(ctx, line, KeepDaemons)
 	fmt.Printf("%s%v", out, err)
 }
 
@@ -153,7 +153,7 @@ func TestFailuresNameTheirCause(t *testing.T) {
 		"sh -c 'echo no >&2; exit 3'": `exit status 3: "no"`,
 		"sh -c 'kill -9 $$'":          "signal: killed",
 	} {
-		if _, err := Run(t.Context(), line); !strings.Contains(fmt.Sprint(err), want) {
+		if _, err := Run(t.Context(), line, KeepAll); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: %v", line, err)
 		}
 	}

@@ -21,8 +21,8 @@ import (
 
 // The command runs under a supervisor, which is this binary under another name. The supervisor's
 // standard input is a pipe, which closes when the caller gives up or dies, even by SIGKILL. The
-// supervisor then kills the command and its descendants. On Linux it adopts orphans, so none
-// escapes. It never sees the secret, because the command writes directly to the caller.
+// supervisor then kills the command. On Linux it adopts orphans, and so kills every descendant too.
+// It never sees the secret, because the command writes directly to the caller.
 //
 // A process group for the command would be simpler, but only the foreground group can prompt on
 // the terminal, and nobody would be left to kill the group after a SIGKILL.
@@ -38,13 +38,13 @@ const (
 
 //lint:allow init every binary that can call Run, including a test, must be able to supervise
 func init() {
-	if len(os.Args) > 2 && os.Args[0] == supervisorName {
-		syscall.Exit(supervise(os.Args[1], os.Args[2:]))
+	if len(os.Args) > 3 && os.Args[0] == supervisorName {
+		syscall.Exit(supervise(Leftovers(os.Args[1]), os.Args[2], os.Args[3:]))
 	}
 }
 
 // runSupervised runs cmd, and stops all its processes if ctx ends.
-func runSupervised(ctx context.Context, cmd *exec.Cmd) error {
+func runSupervised(ctx context.Context, cmd *exec.Cmd, leftovers Leftovers) error {
 	self, err := proctree.Executable()
 	if err == nil {
 		_, err = os.Stat(self)
@@ -55,7 +55,8 @@ func runSupervised(ctx context.Context, cmd *exec.Cmd) error {
 	if _, err := exec.LookPath(cmd.Args[0]); err != nil {
 		return err
 	}
-	cmd.Path, cmd.Args = self, append([]string{supervisorName, cmd.Path}, cmd.Args...)
+	cmd.Args = append([]string{supervisorName, string(leftovers), cmd.Path}, cmd.Args...)
+	cmd.Path = self
 	control, err := cmd.StdinPipe()
 	if err != nil {
 		return err
@@ -66,7 +67,7 @@ func runSupervised(ctx context.Context, cmd *exec.Cmd) error {
 
 // supervise is the main function of the supervisor, and returns its exit code. It runs during
 // initialization, so it stays on the main thread, which the parent-death signal follows.
-func supervise(path string, args []string) int {
+func supervise(leftovers Leftovers, path string, args []string) int {
 	// A signal to the whole process group must not end the supervisor before it has cleaned up. One
 	// that the caller ignores stays ignored, so that the command inherits that.
 	ctx, restore := signal.NotifyContext(context.Background(), slices.DeleteFunc(
@@ -82,6 +83,9 @@ func supervise(path string, args []string) int {
 	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(unix.SIGTERM) }, stopGrace
 	cmd.SysProcAttr, _ = proctree.AdoptOrphans() // without adoption, the command itself still stops
 	err := cmd.Run()
+	if err == nil && leftovers == KeepAll {
+		return 0
+	}
 	var spared []int
 	if err == nil {
 		awaitOrphans(ctx)

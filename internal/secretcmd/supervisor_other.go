@@ -7,4 +7,6 @@ import (
 	"os/exec"
 )
 
-func runSupervised(ctx context.Context, cmd *exec.Cmd) error { return runDirectly(ctx, cmd) }
+func runSupervised(ctx context.Context, cmd *exec.Cmd, _ Leftovers) error {
+	return runDirectly(ctx, cmd)
+}

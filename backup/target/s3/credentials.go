@@ -111,7 +111,7 @@ func (c *profileCredentials) runProcess(
 	defer time.AfterFunc(c.slowAfter, func() { //lint:allow clock a real process
 		target.ReportRetry(caller, fmt.Errorf("%w for credential_process %s", target.ErrStillWaiting, args[0]))
 	}).Stop()
-	switch out, err := secretcmd.Run(ctx, line); {
+	switch out, err := secretcmd.Run(ctx, line, secretcmd.KeepAll); {
 	case err != nil:
 		return v, fmt.Errorf("credential_process %w", err)
 	case json.Unmarshal(out, &v) != nil || v.AccessKeyID == "" || v.SecretAccessKey == "":

@@ -8,9 +8,11 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/flotilla-kv/flotilla/backup/target"
+	"github.com/flotilla-kv/flotilla/test/wait"
 )
 
 // openWithConfig opens a bucket with the profile "p" of a config file. Its requests go to f.
@@ -105,6 +107,28 @@ echo "{\"Version\":1,\"AccessKeyId\":\"id$1\",\"SecretAccessKey\":\"s\"}"`
 			t.Errorf("%s: signed with %q: %v", args, got, err)
 		}
 	}
+}
+
+func TestABrowserThatALoginHasStartedKeepsRunning(t *testing.T) {
+	t.Chdir(t.TempDir())
+	const login = `mkfifo page
+(exec >/dev/null 2>&1; echo open >page) &
+echo '{"Version":1,"AccessKeyId":"id","SecretAccessKey":"s"}'`
+	if err := os.WriteFile("login", []byte(login), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := new(profileCredentials).runProcess(t.Context(), "sh login"); err != nil {
+		t.Fatal(err)
+	}
+	page, err := os.OpenFile("page", os.O_RDONLY|syscall.O_NONBLOCK, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer page.Close()
+	wait.For(t, "the browser's output", func() bool {
+		n, _ := page.Read(make([]byte, 16))
+		return n > 0
+	})
 }
 
 func TestASlowCredentialProcessIsReportedAndCanBeInterrupted(t *testing.T) {

@@ -167,7 +167,7 @@ func readFile(path string) ([]byte, error) {
 }
 
 func fromCommand(ctx context.Context, command string) (encfs.Keys, error) {
-	text, err := secretcmd.Run(ctx, command)
+	text, err := secretcmd.Run(ctx, command, secretcmd.KeepDaemons)
 	if err != nil && isKey(command) {
 		return nil, fmt.Errorf("--%s must be a command that prints the key, not the key itself", commandFlag)
 	} else if err != nil {
