@@ -118,7 +118,7 @@ func (g *Group) Unload(mark string, notice Sleep) {
 	g.commitOrFail("unload", func(b *store.Batch) error { return g.stageUnload(b, mark) })
 	g.notice = &notice
 	g.worker.removeGroup(g, nil) // it withdraws the lease before it announces the departure
-	g.worker.releaseLog(g.cfg.Range, g.stateBytes())
+	g.worker.releaseLog(g.cfg.Range, DormantLog{StateBytes: g.stateBytes(), mark: mark})
 	if canary.On(canary.LeaseOutlivesNotice) {
 		g.lease.Store(lease)
 	}

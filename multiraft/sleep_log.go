@@ -24,6 +24,8 @@ import (
 //
 // A binary from before version.DormantLogs would never free the journal segments of a marked
 // replica. Until that version, such a replica has its mark only in memory, and a restart loads it.
+// Only the worker's list limits their number, so the mark is stored with the truncation that takes
+// a log off the list.
 
 // What a dormant log counts against the journal's budget, which is at most twice the node's memory.
 // Beyond the budget, a replica that unloads keeps no entries.
@@ -37,7 +39,8 @@ const (
 // DormantLog describes the log of a dormant replica that has entries.
 type DormantLog struct {
 	store.Retained
-	StateBytes int64 // see GroupConfig.Size
+	StateBytes int64  // see GroupConfig.Size
+	mark       string // empty if the node has found it on disk
 }
 
 // AddDormantLogs lists the logs that Store.Preload has found. Call it before their replicas can be
@@ -75,8 +78,8 @@ func (g *Group) safeIndexAtRest() ids.Index {
 // stageUnload truncates the log of a replica that unloads, and stores its mark.
 func (g *Group) stageUnload(b *store.Batch, mark string) error {
 	st, to := g.host.cfg.Store, g.truncatableIndex(g.applied)
-	cost, marked := int64(dormantLogCost), st.Identity().Allows(version.DormantLogs)
-	if !marked {
+	cost := int64(dormantLogCost)
+	if !st.Identity().Allows(version.DormantLogs) {
 		cost = unmarkedLogCost
 	}
 	if int64(g.worker.dormantLogs.Len()*len(g.host.workers))*cost >= st.JournalBudget() {
@@ -85,16 +88,27 @@ func (g *Group) stageUnload(b *store.Batch, mark string) error {
 		}
 		to = g.applied
 	}
-	if err := g.log.Truncate(b, to); err != nil || g.log.Bytes() > 0 && !marked {
+	return g.host.stageDormant(b, g.cfg.Range, g.log, to, mark)
+}
+
+// stageDormant truncates a dormant replica's log, and stores its mark if the version allows that.
+func (h *Host) stageDormant(
+	b *store.Batch, r ids.RangeID, log *store.GroupLog, to ids.Index, mark string,
+) error {
+	if err := log.Truncate(b, to); err != nil {
 		return err
 	}
-	return st.State().PutMark(b, g.cfg.Range, mark)
+	st := h.cfg.Store
+	if mark == "" || log.Bytes() > 0 && !st.Identity().Allows(version.DormantLogs) {
+		return nil
+	}
+	return st.State().PutMark(b, r, mark)
 }
 
 // releaseLog frees the memory of a dormant replica's closed log, and lists it if it has entries.
-func (s *worker) releaseLog(r ids.RangeID, stateBytes int64) {
-	if retained := s.host.cfg.Store.Log().Release(r); retained.Bytes > 0 {
-		s.dormantLogs.Set(r, DormantLog{retained, stateBytes})
+func (s *worker) releaseLog(r ids.RangeID, log DormantLog) {
+	if log.Retained = s.host.cfg.Store.Log().Release(r); log.Bytes > 0 {
+		s.dormantLogs.Set(r, log)
 	} else {
 		s.dormantLogs.Delete(r)
 	}
@@ -139,12 +153,14 @@ func (s *worker) trimDormantLog(r ids.RangeID) error {
 	if err != nil {
 		return err
 	}
-	defer s.releaseLog(r, listed.StateBytes)
+	defer s.releaseLog(r, listed)
 	defer log.Close()
 	truncate := func(to ids.Index) error {
 		s.metrics.truncations.Add(1)
 		s.metrics.forcedTruncations.Add(1)
-		return h.commit("truncate", r, func(b *store.Batch) error { return log.Truncate(b, to) })
+		return h.commit("truncate", r, func(b *store.Batch) error {
+			return h.stageDormant(b, r, log, to, listed.mark)
+		})
 	}
 	if to := log.LastExpired(); to != 0 && !h.isTiny(log.Bytes(), listed.StateBytes) {
 		if err := truncate(to); err != nil {

@@ -12,20 +12,25 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/store/keys"
 )
 
 // withAbsentVoter returns a cluster at a version, whose range 2 slept before node 3 crashed.
 func withAbsentVoter(t *testing.T, v version.Cluster, prepare func(*world)) *world {
 	w := withLimits(t, nil)
-	for _, n := range w.nodes[1:] {
-		must(t, n.store.Identity().Raise(v))
-	}
+	w.raise(v, 1, 2, 3)
 	if prepare != nil {
 		prepare(w)
 	}
 	w.sleep(2)
 	w.nodes[3].crash()
 	return w
+}
+
+func (w *world) raise(v version.Cluster, nodes ...ids.NodeID) {
+	for _, n := range nodes {
+		must(w.t, w.nodes[n].store.Identity().Raise(v))
+	}
 }
 
 // wakeOn wakes a range on a node, which must become its leader.
@@ -131,16 +136,21 @@ func TestADormantLogBeginsWhereTheAbsentVoterLeft(t *testing.T) {
 // rewritten, and the others expire.
 func TestDormantLogsStayWithinTheBudgetOfTheJournal(t *testing.T) {
 	t.Parallel()
-	for name, event := range map[string]func(*world){
-		"undisturbed":   func(*world) {},
-		"restart":       (*world).restartBoth,
-		"damaged entry": func(w *world) { w.nodes[1].damageJournal("missed") },
+	for name, c := range map[string]struct {
+		version version.Cluster
+		event   func(*world)
+	}{
+		"undisturbed":     {version.DormantLogs, func(*world) {}},
+		"restart":         {version.DormantLogs, (*world).restartBoth},
+		"damaged entry":   {version.DormantLogs, func(w *world) { w.nodes[1].damageJournal("missed") }},
+		"before finalize": {version.Oldest, func(*world) {}},
+		"finalize":        {version.Oldest, func(w *world) { w.raise(version.DormantLogs, 1, 2) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var small, busy ids.RangeID
 			value := strings.Repeat("v", 50<<10)
-			w := withAbsentVoter(t, version.DormantLogs, func(w *world) {
+			w := withAbsentVoter(t, c.version, func(w *world) {
 				list := w.splitAll("m", "x")
 				small, busy = list[0], list[1]
 				for i := range 24 {
@@ -150,7 +160,7 @@ func TestDormantLogsStayWithinTheBudgetOfTheJournal(t *testing.T) {
 			w.wakeOn(1, 2).put("b", "missed")
 			w.wakeOn(1, small).put("m", value)
 			w.sleepWithoutThird(2, small, busy)
-			event(w)
+			c.event(w)
 			l := w.wakeOn(1, busy)
 			loads := w.loads()
 			for i := range 120 {
@@ -162,6 +172,10 @@ func TestDormantLogsStayWithinTheBudgetOfTheJournal(t *testing.T) {
 				if size := n.journalBytes(); size > n.store.JournalBudget()*9/8 || n.logBytes(small) > 0 {
 					t.Errorf("node %v has a journal of %d bytes, with %d of %v", n, size, n.logBytes(small), small)
 				}
+				// Nothing limits the number of replicas without a log, so a restart must not load them.
+				if !n.hasStoredMark(small) {
+					t.Errorf("node %v has not stored the mark of %v", n, small)
+				}
 			}
 			if w.loads() != loads {
 				t.Errorf("trimming loaded %d replicas", w.loads()-loads)
@@ -172,6 +186,11 @@ func TestDormantLogsStayWithinTheBudgetOfTheJournal(t *testing.T) {
 			w.sleep(small)
 		})
 	}
+}
+
+func (n *node) hasStoredMark(id ids.RangeID) bool {
+	_, closer, err := n.store.State().DB().Get(keys.Range(id, keys.RangeMark))
+	return err == nil && closer.Close() == nil
 }
 
 // trimJournals does a node's periodic work on the journal.
