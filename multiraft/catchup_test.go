@@ -161,6 +161,27 @@ func TestTimeSpentQuiescentDoesNotCountAsAbsence(t *testing.T) {
 	}
 }
 
+// A node can return while a leader that has found it absent is still unloading.
+func TestEachAbsenceOfANodeIsTimedSeparately(t *testing.T) {
+	t.Parallel()
+	const retain = 4 * time.Second
+	l, leaders := withAbsentNode(t, 1, retain)
+	awaited := func() bool { g := leaders[0].g; return g.host.awaits(&g.peers[2]) }
+	for round := range 2 {
+		if l.pass(retain); !awaited() {
+			t.Errorf("absence %d has timed out at once", round)
+		}
+		if l.pass(retain); awaited() {
+			t.Errorf("absence %d does not time out", round)
+		}
+		l.nodes[3].restart()
+		if l.pass(retain); !awaited() {
+			t.Errorf("absence %d has not ended", round)
+		}
+		l.nodes[3].crash()
+	}
+}
+
 func TestReplicasThatHaltWhileTheyCatchUpDoNotHoldUpTheOthers(t *testing.T) {
 	t.Parallel()
 	const groups = 25

@@ -55,15 +55,20 @@ func (g *Group) MaySleep() bool {
 	return !slices.ContainsFunc(g.peers, func(p peer) bool { return p.member && p.halted })
 }
 
-// awaits reports whether a node has been absent for less than Config.RetainFor. It keeps its own
-// time, because a worker's ticks pause while all its groups are quiescent.
-func (h *Host) awaits(n ids.NodeID) bool {
+// awaits reports whether a peer's node has been absent for less than Config.RetainFor. It keeps its
+// own time, because a worker's ticks pause while all its groups are quiescent.
+func (h *Host) awaits(p *peer) bool {
 	h.absentMu.Lock()
 	defer h.absentMu.Unlock()
+	// The node may have returned since the caller looked. A time recorded after notePresent would
+	// count toward its next absence.
+	if p.present() {
+		return true
+	}
 	now := h.cfg.Support.Now()
-	since, ok := h.absentSince[n]
+	since, ok := h.absentSince[p.node]
 	if !ok {
-		since, h.absentSince[n] = now, now
+		since, h.absentSince[p.node] = now, now
 	}
 	return now-since < h.cfg.RetainFor
 }

@@ -68,7 +68,7 @@ func (g *Group) safeIndexAtRest() ids.Index {
 		p := &g.peers[i]
 		has := max(p.match, p.committed)
 		if p.member && p.replica != g.cfg.Replica && has < uint64(g.applied) &&
-			g.retainsForAbsent(p, has, g.host.awaits(p.node)) {
+			g.retainsForAbsent(p, has, g.host.awaits(p)) {
 			safe = min(safe, ids.Index(has))
 		}
 	}
