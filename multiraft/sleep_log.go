@@ -60,6 +60,15 @@ func (h *Host) AddDormantLogs(logs map[ids.RangeID]DormantLog) {
 	}
 }
 
+// DescribeDormantLog calls done, on any goroutine, with the entries that a dormant replica keeps.
+// It is safe for concurrent use. If the host stops meanwhile, done may not be called.
+func (h *Host) DescribeDormantLog(r ids.RangeID, done func(store.Retained)) {
+	h.workerFor(r).inbox.push(item{kind: itemControl, control: func(s *worker) {
+		log, _ := s.dormantLogs.Get(r)
+		done(log.Retained)
+	}})
+}
+
 // safeIndexAtRest is safeIndex for a leader that may sleep. Only absent members lack entries then.
 // Their absence is that of their nodes, because the group forgets their silence when it unloads.
 func (g *Group) safeIndexAtRest() ids.Index {

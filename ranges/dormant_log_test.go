@@ -12,6 +12,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/version"
+	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/store/keys"
 )
 
@@ -126,8 +127,14 @@ func TestADormantLogBeginsWhereTheAbsentVoterLeft(t *testing.T) {
 	w.limits = map[ids.NodeID]int{1: 0, 2: 0}
 	w.sleepWithoutThird(2)
 	for _, n := range w.nodes[1:3] {
-		if size := n.logBytes(2); size < 1000 || size > 2000 {
+		size := n.logBytes(2)
+		if size < 1000 || size > 2000 {
 			t.Errorf("node %v keeps %d bytes", n, size)
+		}
+		var shown *adminpb.ReplicaInfo
+		n.table.Describe(2, func(r *adminpb.ReplicaInfo, _ *adminpb.RangeInfo, _ bool) { shown = r })
+		if w.runUntilIdle(); shown.LogBytes != size || shown.FirstIndex > shown.LastIndex {
+			t.Errorf("node %v keeps %d bytes, but shows %v", n, size, shown)
 		}
 	}
 }

@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/store"
 )
 
 // Marks returns the marks from a key on, up to limit, in key order. It is safe for concurrent use.
@@ -72,15 +74,18 @@ func (t *Table) describeDormant(
 		r = t.viewOf(e)
 	}
 	s := r.state.Load()
-	r.describe(multiraft.Status{
-		Term: s.term, Commit: s.applied, Applied: s.applied, FirstIndex: s.applied + 1,
-		LastIndex: s.applied,
-	}, func(replica *adminpb.ReplicaInfo, info *adminpb.RangeInfo, ok bool) {
+	finish := func(replica *adminpb.ReplicaInfo, info *adminpb.RangeInfo, ok bool) {
 		if replica.RaftState = "dormant"; err != nil {
 			replica.Error = err.Error()
 		}
 		info.Dormant, info.LeaderNode = true, uint64(t.wakerOf(e))
 		done(replica, info, ok)
+	}
+	t.host.DescribeDormantLog(r.id, func(log store.Retained) {
+		r.describe(multiraft.Status{
+			Term: s.term, Commit: s.applied, Applied: s.applied, LastIndex: s.applied,
+			FirstIndex: cmp.Or(log.First, s.applied+1), LogBytes: log.Bytes,
+		}, finish)
 	})
 }
 

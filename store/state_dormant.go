@@ -19,8 +19,9 @@ func (st *State) PutMark(b *Batch, r ids.RangeID, mark string) error {
 
 // Retained describes the entries of a log that no group uses.
 type Retained struct {
-	Bytes   int64  // 0 if it has none
-	Segment uint32 // the oldest journal segment that has one; see Store.OldSegments
+	Bytes   int64     // 0 if it has none
+	First   ids.Index // the first of them
+	Segment uint32    // the oldest journal segment that has one; see Store.OldSegments
 }
 
 // Release frees the index of a closed log, or shrinks it if the log has entries. Log.Group loads
@@ -37,7 +38,7 @@ func (l *Log) Release(r ids.RangeID) Retained {
 	oldest := slices.MinFunc(x.locs, func(a, b entryLoc) int {
 		return cmp.Compare(a.Segment, b.Segment)
 	})
-	return Retained{x.bytes, oldest.Segment}
+	return Retained{x.bytes, ids.Index(x.trunc.index + 1), oldest.Segment}
 }
 
 // releaseReplayed frees the truncated entries of a dormant replica that the journal's replay has
