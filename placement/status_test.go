@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/internal/finding"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -50,6 +51,25 @@ func TestUnreportedNodeIsNotLive(t *testing.T) {
 		s := w.status()
 		return len(s.GetProblems()) == 0 && s.GetTolerates() == 1 && !s.GetCollecting()
 	})
+}
+
+func TestAJoiningNodeIsDownOnlyIfItNeverReports(t *testing.T) {
+	t.Parallel()
+	w := grown(t, 1, 12, 3)
+	w.join().up = false
+	down := func() bool {
+		return slices.ContainsFunc(finding.Entries(w.status()), func(e finding.Entry) bool {
+			return e.Kind == finding.Down
+		})
+	}
+	s := w.status()
+	if n := s.GetNodes()[3]; down() || n.GetLive() || n.GetUnheard() || !n.GetComingBack() {
+		t.Errorf("just after the join: %v", s)
+	}
+	w.runUntil(time.Minute, "n4 is reported as down", down)
+	if n := w.status().GetNodes()[3]; n.GetComingBack() {
+		t.Errorf("n4 has never reported: %v", n)
+	}
 }
 
 // MayLeave lists exactly the nodes whose decommission would be accepted.

@@ -42,6 +42,8 @@ func markResuming(
 	id := ids.NodeID(s.GetNode().GetNodeId())
 	var why string
 	switch {
+	case s.GetComingBack(): // the driver has said that it has just joined
+		return true
 	case awakeFor(own) < warmUp:
 		why = finding.ComingBack
 	case back != 0:
