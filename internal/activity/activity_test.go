@@ -94,6 +94,10 @@ func TestOnlyTheHotKeyStandsOutAndThenFades(t *testing.T) {
 	if len(hot) != 1 || hot[0].Key.Keyspace != "k8s" || math.Abs(hot[0].WritesPerSecond-5000) > 1500 {
 		t.Fatalf("got %v, want one key with about 5000 writes per second", hot)
 	}
+	// The previous release's tool weighs each node's rates by this period.
+	if hot[0].Seconds != hotWindow.Seconds() {
+		t.Errorf("the rates claim to cover %v s", hot[0].Seconds)
+	}
 	for range hotIntervals + 1 {
 		f.step()
 	}

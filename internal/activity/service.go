@@ -87,7 +87,7 @@ func (s *service) HotKeys(
 			continue
 		}
 		reply.Keys = append(reply.Keys, &activitypb.HotKey{
-			Key: k.proto(), RangeId: uint64(s.cfg.RangeOf(at)),
+			Key: k.proto(), RangeId: uint64(s.cfg.RangeOf(at)), Seconds: hotWindow.Seconds(),
 			ReadsPerSecond:  float64(k.reads) / hotWindow.Seconds(),
 			WritesPerSecond: float64(k.writes) / hotWindow.Seconds(),
 		})

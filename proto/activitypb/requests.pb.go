@@ -650,6 +650,7 @@ type HotKey struct {
 	ReadsPerSecond  float64                `protobuf:"fixed64,2,opt,name=reads_per_second,json=readsPerSecond,proto3" json:"reads_per_second,omitempty"`
 	WritesPerSecond float64                `protobuf:"fixed64,3,opt,name=writes_per_second,json=writesPerSecond,proto3" json:"writes_per_second,omitempty"`
 	RangeId         uint64                 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"` // 0 if the node has no replica of the key
+	Seconds         float64                `protobuf:"fixed64,5,opt,name=seconds,proto3" json:"seconds,omitempty"`               // the period that the rates cover
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -708,6 +709,13 @@ func (x *HotKey) GetWritesPerSecond() float64 {
 func (x *HotKey) GetRangeId() uint64 {
 	if x != nil {
 		return x.RangeId
+	}
+	return 0
+}
+
+func (x *HotKey) GetSeconds() float64 {
+	if x != nil {
+		return x.Seconds
 	}
 	return 0
 }
@@ -1582,12 +1590,13 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\x03end\x18\x04 \x01(\fR\x03end\"V\n" +
 	"\fHotKeysReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12-\n" +
-	"\x04keys\x18\x02 \x03(\v2\x19.flotilla.activity.HotKeyR\x04keys\"\xa9\x01\n" +
+	"\x04keys\x18\x02 \x03(\v2\x19.flotilla.activity.HotKeyR\x04keys\"\xbd\x01\n" +
 	"\x06HotKey\x12(\n" +
 	"\x03key\x18\x01 \x01(\v2\x16.flotilla.activity.KeyR\x03key\x12(\n" +
 	"\x10reads_per_second\x18\x02 \x01(\x01R\x0ereadsPerSecond\x12*\n" +
 	"\x11writes_per_second\x18\x03 \x01(\x01R\x0fwritesPerSecond\x12\x19\n" +
-	"\brange_id\x18\x04 \x01(\x04R\arangeIdJ\x04\b\x05\x10\x06\"p\n" +
+	"\brange_id\x18\x04 \x01(\x04R\arangeId\x12\x18\n" +
+	"\aseconds\x18\x05 \x01(\x01R\aseconds\"p\n" +
 	"\x13SlowRequestsRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12*\n" +
