@@ -12,7 +12,7 @@ export const expiryText = (e) => (hasExpired(e) ? `expired ${fmt.ago(endOf(e))}`
 export const expiryBadge = (e) => ui.ticking(() => ui.badge(expiryText(e), hasExpired(e) && 'bad'));
 
 // ownerOf names the session or lease with which a key ends, and bindingOf also its expiry.
-const ownerOf = (e) => (e.session ? `session ${e.session}` : e.attached ? 'session' : e.lease && `lease ${e.lease}`);
+export const ownerOf = (e) => (e.session ? `session ${e.session}` : e.attached ? 'session' : e.lease && `lease ${e.lease}`);
 export const bindingOf = (e) => ownerOf(e) || (e.expires && `expiry (${expiryTime(e)})`);
 
 function hintFor(base, keyspace) {
@@ -34,7 +34,7 @@ export function ttlField(draft, keyspace) {
   }
   const input = h('input', {
     value: draft.ttl, 'aria-label': 'TTL', 'aria-describedby': 'ttl-hint ttl-problem',
-    autocomplete: 'off', spellcheck: 'false',
+    autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false',
     oninput() {
       draft.ttl = input.value;
       report();
@@ -48,7 +48,8 @@ export function ttlField(draft, keyspace) {
     render(hint, ui.ticking(() => hintFor(base, keyspace)));
   }
   async function read() {
-    const text = input.value.trim().replace(/ *([a-z]+) */g, '$1'); // the page itself prints "7 d"
+    // The page itself prints "1 h 30 min".
+    const text = input.value.trim().replace(/ *([a-z]+) */g, (_, unit) => (unit === 'min' ? 'm' : unit));
     if (!text) return {};
     if (text === 'none') return { detach: true };
     try {

@@ -3,11 +3,12 @@
 import { get, poll, post } from './api.js';
 import * as bytes from './bytes.js';
 import { h, render } from './dom.js';
-import { bindingOf, expiryBadge, expiryText, expiryTime, hasExpired, ttlField } from './expiry.js';
+import { bindingOf, expiryBadge, expiryText, expiryTime, hasExpired, ownerOf, ttlField } from './expiry.js';
 import * as fmt from './format.js';
 import * as ui from './ui.js';
 
 const maxShownBytes = 64 << 10;
+const ownedMillis = 2000; // between checks of a key that ends with a lease or session
 const absent = { absent: true, version: '0', value_hex: '', size: 0 };
 const isWhole = (e) => e.value_hex.length === 2 * e.size;
 const isEditable = (e) => isWhole(e) && !(e.attached && !e.session);
@@ -24,6 +25,7 @@ export function showKey(root, key, page, signal) {
   const when = (e) => (keyspace ? `Revision ${e.version}` : fmt.dateTime(e.time));
   let current;
   let expired; // the entry that was shown, once it has expired and nothing has replaced it
+  let ended; // likewise, the lease or session of an entry that is gone
   let failure;
   let history;
   let format;
@@ -159,6 +161,7 @@ export function showKey(root, key, page, signal) {
     if (current.absent && expired) {
       return ui.empty('This key has expired', ui.ticking(() => `It ${expiryText(expired)}, at ${expiryTime(expired)}.`));
     }
+    if (current.absent && ended) return ui.empty('This key is gone', `Its ${ended} has ended, or the key was deleted.`);
     if (current.absent) return ui.empty('This key does not exist', !stale && 'If it was deleted recently, History can restore it.');
     const hex = current.value_hex.slice(0, 2 * maxShownBytes);
     const cut = current.size > maxShownBytes;
@@ -244,6 +247,7 @@ export function showKey(root, key, page, signal) {
     signal,
     onData(entry) {
       expired = entry.absent && (hasExpired(current) ? current : expired);
+      ended = entry.absent && (ownerOf(current ?? absent) || ended);
       [current, failure] = [entry, null];
       draw();
     },
@@ -259,5 +263,16 @@ export function showKey(root, key, page, signal) {
     checked = current.version;
     reload();
   });
+  // The end of a lease or session is not known in advance. A listing detects it, because reading a
+  // value also searches all sessions.
+  async function checkOwned() {
+    const shown = current;
+    if (shown && ownerOf(shown) && !document.hidden) {
+      const listing = await get(api('list', { prefix: key }), signal).catch(() => null);
+      if (listing && shown === current && !listing.items.some((e) => e.key_hex === key)) page.reload();
+    }
+    if (!signal.aborted) setTimeout(checkOwned, ownedMillis);
+  }
+  setTimeout(checkOwned, ownedMillis);
   return reload;
 }

@@ -130,6 +130,9 @@ func TestTheEditorSetsKeepsAndRemovesATTL(t *testing.T) {
 	if _, ttl := save("5400", "Save", "will expire 1h30m after"); ttl != 90*time.Minute {
 		t.Errorf("the changed TTL is %v", ttl)
 	}
+	if _, ttl := save("2 h 5 min", "Save", "will expire 2h5m after"); ttl != 125*time.Minute {
+		t.Errorf("a TTL as the page prints it has become %v", ttl)
+	}
 	if expires, _ := save("none", "Save", "never expire"); !expires.IsZero() {
 		t.Errorf("the key still expires at %v", expires)
 	}
@@ -149,8 +152,11 @@ func TestTheEditorSetsKeepsAndRemovesATTL(t *testing.T) {
 	b.waitText(".ttl-field:has(input:disabled)", "ends with its session")
 	b.screenshot("keys-ttl-session")
 	b.confirmWrite("Save", "Save")
+	b.waitText(".properties", "Session")
 	if err := session.End(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	expectAbsent(t, c, "ttl/session")
+	b.waitText(".key-detail .empty", "has ended")
+	b.screenshot("keys-session-ended")
 }
