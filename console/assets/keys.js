@@ -82,7 +82,7 @@ export default function mount(view) {
             { 'data-hex': !e.folder && e.key_hex, class: !e.folder && e.key_hex === param('key') && 'selected' }, name(e)) },
           temporary && { title: 'Expiry', num: true, cell: (e) => (e.expires ? expiryBadge(e)
             : e.lease ? ui.badge('lease') : e.attached && ui.badge('session')) },
-          { title: keyspace ? 'Revision' : 'Modified', num: true, optional: temporary, cell: (e) => h('span.muted',
+          { title: keyspace ? 'Revision' : 'Modified', num: true, optional: temporary, cell: (e) => !(e.folder && temporary) && h('span.muted',
             e.folder ? '›' : keyspace ? e.version : ui.ticking(() => fmt.ago(fmt.timeOfDay(e.time)))) }].filter(Boolean),
         empty: ui.empty('No keys here', prefix() ? 'No key that you may read begins with this prefix.'
           : 'Keys appear here as clients write them.'),

@@ -85,7 +85,7 @@ export function nodeCard(view, status, top, options) {
       numberColumn('Replicas', (n) => n.replicas, fmt.count, optional),
       numberColumn('Disk free', (n) => (n.disk_bytes ? n.disk_free_bytes : null), fmt.bytes, optional),
       numberColumn('Uptime', (n) => (n.live && Math.floor(n.uptime_seconds)) || null, fmt.duration, optional),
-      textColumn('Version', (n) => n.version, { optional: true, cell: (n) => h('span.muted', n.version) }),
+      textColumn('Version', (n) => n.version, { optional: true, cell: (n) => h('span.muted', n.version || '–') }),
       ...isEncrypted(status) ? [textColumn('Store key', (n) => n.store_key_id ?? 'none', optional)] : [],
     ],
     empty: ui.empty('No node is known'),

@@ -48,7 +48,7 @@ const chapters = [
 ];
 
 const paused = (s) => ({
-  title: 'The story is paused',
+  title: 'The story is paused', next: 'Continue the story',
   body: p(s.outdated ? 'You have changed the cluster since the last step. The next step undoes your changes first.'
     : 'You were away, so the story has undone its changes to the cluster. The next step repeats them first.'),
 });
