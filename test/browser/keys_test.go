@@ -255,11 +255,14 @@ func TestActivityShowsHostileNamesAsText(t *testing.T) {
 		running.Go(func() { _, _ = recipes.NewMutex(c, []byte(hostileBytes)).Lock(ctx, session) })
 	}
 	b := openTab(t, startConsole(t, cluster))
+	b.prepare(fmt.Sprintf(`{'/api/activity/clients': (r) =>
+		({...r, clients: r.clients?.map((c) => ({...c, name: %q}))})}`, hostileBytes))
+	b.visit("/")
 	b.click("nav a", "Activity")
 	for _, section := range []struct{ tab, name, selector, text string }{
 		{"Hot keys", "hot", "td", hostileShown},
 		{"Slow requests", "slow", "tr:has(.stage-bar i)", hostileShown},
-		{"Clients", "clients", "td", "127.0.0.1:"},
+		{"Clients", "clients", "td:has(.address)", hostileShown},
 		{"Locks", "locks", ".lock:has(.badge)", `<b>worker</b>\x1b`},
 	} {
 		b.click(".tabs a", section.tab)

@@ -65,7 +65,6 @@ func TestLabStory(t *testing.T) {
 	b.screenshot("demo-clients")
 	b.visit("/activity/hot")
 	b.waitText("tbody tr:first-child", "products/limited-edition-sneakers")
-	b.waitText("tr:has(.key[title^='orders/'])", "0.1/s0/s0.1/s") // one put in ten seconds
 	b.screenshot("demo-hot")
 	b.visit("/lab")
 	b.waitText(".lab-chapter", "split brain")

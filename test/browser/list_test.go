@@ -45,7 +45,7 @@ const longLists = `(() => {
 	};
 })()`
 
-const firstRow = " :is(tbody tr, .lock)"
+const firstRow = " :is(tbody tr:not(.second-line), .lock)"
 
 func TestEveryLongListIsPagedSortedAndSearched(t *testing.T) {
 	b := openConsole(t, "/")

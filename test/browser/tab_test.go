@@ -150,23 +150,25 @@ func (b *tab) waitText(selector, text string) {
 // pointAt waits for such an element, scrolls it into view, and returns its center.
 func (b *tab) pointAt(selector, text string) (x, y float64) {
 	b.t.Helper()
-	b.waitText(selector, text)
+	b.waitFor(`((e) => { // in one step, because a reply can remove the element
+		e?.scrollIntoView({block: 'nearest'});
+		const r = e?.getBoundingClientRect();
+		return (window.center = r && [r.x + r.width / 2, r.y + r.height / 2]);
+	})(` + find(selector, text) + `)`)
 	var center [2]float64
-	b.eval(`((e) => {
-		e.scrollIntoView({block: 'nearest'});
-		const r = e.getBoundingClientRect();
-		return [r.x + r.width / 2, r.y + r.height / 2];
-	})(`+find(selector, text)+`)`, &center)
+	b.eval("window.center", &center)
 	return center[0], center[1]
 }
 
 // click waits for such an element, and clicks it with the mouse. A reply can move the element
-// between aiming and clicking, so a click that hits anything else is cancelled and aimed again.
+// between aiming and clicking, so a click that hits anything else is cancelled and aimed again. So is
+// one that the browser drops, because its element was removed while the button was down.
 func (b *tab) click(selector, text string) {
 	b.t.Helper()
 	wait.NoError(b.t, "a click on "+find(selector, text), func() error {
 		x, y := b.pointAt(selector, text)
-		b.eval(fmt.Sprintf(`window.missed = ''; addEventListener('click', (e) => {
+		b.eval(fmt.Sprintf(`window.missed = 'nothing'; addEventListener('click', (e) => {
+			window.missed = '';
 			if (e.composedPath().some((n) => n.matches?.(%q) && n.textContent.includes(%q))) return;
 			window.missed = e.target.outerHTML;
 			e.preventDefault();
