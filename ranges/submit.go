@@ -228,21 +228,22 @@ func validateCheck(c kv.Check) *kv.Response {
 
 // validateValue checks the size of a value that req writes to key.
 //
-// The limit for a node's memory is only for new values of users. Like a quota, it spares restores
-// and standbys, whose values were accepted before. Nothing else checks a value, so a node reads,
-// applies and moves those of any size.
+// The cluster's lowest limit is only for new values of users. Like a quota, it spares restores and
+// standbys, whose values were accepted before. It is checked first, so that an error never names a
+// size that would be refused too. Nothing else checks a value, so a node reads, applies and moves
+// those of any size.
 func (t *Table) validateValue(req *kv.Request, key, value []byte) *kv.Response {
+	restores := req.ExceedsQuota || req.Epoch != 0
+	if t.cfg.LowestValueLimit != nil && key[0] == kv.UserPrefix && !restores {
+		limit, of := t.cfg.LowestValueLimit()
+		if len(value) > limit && limit < t.cfg.MaxValueBytes {
+			resp := tooLarge(fmt.Sprintf("the value has %d bytes, the limit is %d (%v has the cluster's lowest --max-value-size, whose default depends on a node's memory): split the value, or raise that limit", len(value), limit, of))
+			resp.Found = true // see kv.Response.RefusedAsNewValue
+			return resp
+		}
+	}
 	if len(value) > t.cfg.MaxValueBytes {
 		return tooLarge(fmt.Sprintf("the value has %d bytes, the limit is %d (set by --max-value-size on the nodes)", len(value), t.cfg.MaxValueBytes))
-	}
-	restores := req.ExceedsQuota || req.Epoch != 0
-	if t.cfg.MemoryValueBytes == nil || key[0] != kv.UserPrefix || restores {
-		return nil
-	}
-	if limit := t.cfg.MemoryValueBytes(); limit > 0 && len(value) > limit {
-		resp := tooLarge(fmt.Sprintf("the value has %d bytes, the limit is %d (the default for the memory of node %v): split the value, give the nodes more memory, or set --max-value-size", len(value), limit, t.cfg.Node))
-		resp.Found = true // see kv.Response.RefusedForMemory
-		return resp
 	}
 	return nil
 }

@@ -68,7 +68,6 @@ func (n *node) resize(to MemorySizes) {
 	n.memory.SetLimit(to.ClientBytes)
 	n.table.ResizeCaches(to.RowCacheBytes, to.ClientBytes)
 	n.maxLoaded.Store(int64(to.MaxLoadedReplicas))
-	n.memoryValueBytes.Store(int64(to.MemoryValueBytes))
 	n.store.ResizeEntryCache(to.EntryCacheBytes)
 }
 

@@ -129,7 +129,8 @@ type Config struct {
 	// EntryCacheBytes is the size of the Raft entry cache, and MemTableBytes that of a memtable.
 	EntryCacheBytes int64
 	MemTableBytes   int64
-	// Resized, if set, returns the sizes that suit the memory limit at present.
+	// Resized, if set, returns the sizes that suit the memory limit at present. Every write calls
+	// it, so it must be cheap and safe for concurrent use.
 	Resized func() MemorySizes
 	// ClientBytes is the memory budget for the in-flight requests of all clients.
 	ClientBytes  int64

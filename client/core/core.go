@@ -293,9 +293,9 @@ func (c *Core) deliver() {
 	c.delivering = false
 }
 
-// ExceedQuotas makes the core resend writes with kv.Request.ExceedsQuota, if a quota or a small
-// node's limit on values refuses them.
-// Only administrators may set that field, so it is not sent before it is needed.
+// ExceedQuotas makes the core resend writes with kv.Request.ExceedsQuota, if a quota or the limit
+// on new values refuses them. Only administrators may set that field, so it is not sent before it
+// is needed.
 func (c *Core) ExceedQuotas(on bool) { c.exceedsQuotas = on }
 
 // SetEpoch makes later requests those of the holder of the cluster's mode; see kv.Request.Epoch.

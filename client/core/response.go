@@ -95,7 +95,7 @@ func (c *Core) rangeAnswered(
 			c.leaderBusy(now, l, from, r, current)
 			return
 		}
-		if c.exceedsQuotas && (r.RefusedByQuota() || r.RefusedForMemory()) {
+		if c.exceedsQuotas && (r.RefusedByQuota() || r.RefusedAsNewValue()) {
 			l.req.ExceedsQuota = true
 			c.leaderBusy(now, l, from, &kv.Response{}, current)
 			return

@@ -68,9 +68,9 @@ func (r *Response) RefusedByMode() bool { return r.Code == CodeReadOnly && r.Cou
 // RefusedByQuota reports whether a full prefix has refused a request.
 func (r *Response) RefusedByQuota() bool { return r.Code == CodeReadOnly && r.Count == ByQuota }
 
-// RefusedForMemory reports whether a value is within --max-value-size, but above the lower
-// default of a node with little memory.
-func (r *Response) RefusedForMemory() bool { return r.Code == CodeTooLarge && r.Found }
+// RefusedAsNewValue reports whether a value is above the cluster's limit on new values, which
+// spares restores.
+func (r *Response) RefusedAsNewValue() bool { return r.Code == CodeTooLarge && r.Found }
 
 // Demoted reports whether a demoted primary or a standby has refused a request.
 func (r *Response) Demoted() bool {

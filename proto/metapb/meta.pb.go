@@ -1314,8 +1314,10 @@ type NodeDescriptor struct {
 	EtcdPorts           []string `protobuf:"bytes,11,rep,name=etcd_ports,json=etcdPorts,proto3" json:"etcd_ports,omitempty"`
 	MetricsByPermission *bool    `protobuf:"varint,12,opt,name=metrics_by_permission,json=metricsByPermission,proto3,oneof" json:"metrics_by_permission,omitempty"` // always set, for the status of release 0.7.0
 	StoreKeyId          string   `protobuf:"bytes,13,opt,name=store_key_id,json=storeKeyId,proto3" json:"store_key_id,omitempty"`                                   // of the key that seals all its files; empty: not encrypted
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// Its --max-value-size. The lowest of all members limits new values. 0: not reported.
+	MaxValueBytes uint32 `protobuf:"varint,14,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeDescriptor) Reset() {
@@ -1437,6 +1439,13 @@ func (x *NodeDescriptor) GetStoreKeyId() string {
 		return x.StoreKeyId
 	}
 	return ""
+}
+
+func (x *NodeDescriptor) GetMaxValueBytes() uint32 {
+	if x != nil {
+		return x.MaxValueBytes
+	}
+	return 0
 }
 
 // RangeFact is a range report, which the leader sends to the placement driver after a change.
@@ -3960,7 +3969,7 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"\x0fvoters_outgoing\x18\x03 \x03(\x04R\x0evotersOutgoing\x12#\n" +
 	"\rlearners_next\x18\x04 \x03(\x04R\flearnersNext\x12\x1d\n" +
 	"\n" +
-	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xcc\x03\n" +
+	"auto_leave\x18\x05 \x01(\bR\tautoLeave\"\xf4\x03\n" +
 	"\x0eNodeDescriptor\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x19\n" +
 	"\bstore_id\x18\x02 \x01(\x06R\astoreId\x12\x18\n" +
@@ -3977,7 +3986,8 @@ const file_proto_metapb_meta_proto_rawDesc = "" +
 	"etcd_ports\x18\v \x03(\tR\tetcdPorts\x127\n" +
 	"\x15metrics_by_permission\x18\f \x01(\bH\x00R\x13metricsByPermission\x88\x01\x01\x12 \n" +
 	"\fstore_key_id\x18\r \x01(\tR\n" +
-	"storeKeyIdB\x18\n" +
+	"storeKeyId\x12&\n" +
+	"\x0fmax_value_bytes\x18\x0e \x01(\rR\rmaxValueBytesB\x18\n" +
 	"\x16_metrics_by_permission\"\xe5\x04\n" +
 	"\tRangeFact\x12>\n" +
 	"\n" +

@@ -112,7 +112,11 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 		return
 	}
 	plan := server.PlanMemory(limit)
-	if !fs.Changed("cache-size") {
+	// For some flags 0 selects the default; see warnAboutZeros.
+	given := func(flag string) bool {
+		return fs.Changed(flag) && fs.Lookup(flag).Value.String() != "0"
+	}
+	if !given("cache-size") {
 		c.CacheBytes = plan.BlockCache
 	}
 	if !fs.Changed("row-cache-size") {
@@ -121,7 +125,7 @@ func fitMemory(c *server.Config, fs *pflag.FlagSet, limit int64) {
 	if !fs.Changed("max-loaded-replicas") {
 		c.MaxLoadedReplicas = int(plan.LoadedReplicas / defaults.LoadedReplicaBytes)
 	}
-	if !fs.Changed("max-value-size") {
+	if !given("max-value-size") {
 		c.MemoryValueBytes = int(plan.Value)
 	}
 	c.EntryCacheBytes, c.MemTableBytes = plan.EntryCache, plan.MemTable

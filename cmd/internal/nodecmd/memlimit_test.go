@@ -178,6 +178,10 @@ func TestCachesFitTheMemoryUnlessTheirSizeIsGiven(t *testing.T) {
 		c.RowCacheBytes != 0 {
 		t.Errorf("explicit cache sizes changed to %d and %d", c.CacheBytes, c.RowCacheBytes)
 	}
+	zeros, omitted := with(512<<20, "--cache-size", "0"), with(512<<20)
+	if got, want := zeros.MemorySizes(), omitted.MemorySizes(); got != want {
+		t.Errorf("--cache-size 0 gives %+v, and the default %+v", got, want)
+	}
 }
 
 func TestTheLargestValueFitsTheMemoryUnlessItIsGiven(t *testing.T) {
@@ -192,6 +196,7 @@ func TestTheLargestValueFitsTheMemoryUnlessItIsGiven(t *testing.T) {
 		{799, "", 4 << 20, "up to 4MiB"}, {512, "", 4 << 20, "up to 4MiB"}, {460, "", 4 << 20, "up to 4MiB"},
 		{256, "", 2 << 20, "up to 2MiB"}, {128, "", 1 << 20, "up to 1MiB"}, {1, "", 1 << 20, "up to 1MiB"},
 		{512, "8MiB", 8 << 20, ""}, {512, "16MiB", 16 << 20, ""}, {512, "1KiB", 1 << 10, ""},
+		{512, "0", 4 << 20, "up to 4MiB"},
 	} {
 		f, fs, args := &flags{memory: c.memoryMiB << 20}, pflag.NewFlagSet("", 0), []string{"--data", "d"}
 		if f.register(fs); c.flag != "" {
