@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"cmp"
+	"math"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/dormant"
@@ -17,6 +18,9 @@ import (
 // asked never asks another, so nodes that disagree about the ranks cannot pass a range back and
 // forth. A redirect without an election would have neither property. The choice affects only who
 // leads: any voter may campaign at any time.
+
+// Unfit is the Config.LeaderRank of a node that must not lead.
+const Unfit = math.MaxInt
 
 // wake loads a dormant replica, and has the best voter campaign. It returns nil after a disk error,
 // or if the node no longer has the replica.
@@ -69,14 +73,16 @@ func (r *Replica) delegateCampaign(nodes []ids.NodeID, term ids.Term) {
 }
 
 // Campaign answers Config.RequestCampaign of another node. A voter without the mark of that term
-// refuses, because it may lack entries, and could then not win.
+// refuses, because it may lack entries, and could then not win. So does one that must not lead: the
+// caller learns of that only from the driver, and knows nothing when it has just started.
 func (t *Table) Campaign(id ids.RangeID, term ids.Term) (accepted bool) {
 	r, e := t.peekID(id)
 	if e == nil {
 		// Another request may have been first. If that is delegated too, a timeout decides.
 		return r != nil && r.sleeper.waking.Load()
 	}
-	if e.Mark.Header().Term != term {
+	if e.Mark.Header().Term != term ||
+		t.cfg.LeaderRank(t.cfg.Node, []byte(e.Mark.Start())) == Unfit {
 		return false
 	}
 	if r = t.replica(id); r == nil {

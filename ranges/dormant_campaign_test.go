@@ -1,15 +1,12 @@
 package ranges
 
 import (
-	"math"
 	"testing"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
-
-const unfit = math.MaxInt
 
 // rankedWorld is a world whose nodes rank each other as leaders.
 type rankedWorld struct {
@@ -62,14 +59,18 @@ func TestTheBestVoterThatCanLeadsAfterAWrite(t *testing.T) {
 	}{
 		"equal ranks":        {func(*rankedWorld) {}, 1, 0},
 		"already the best":   {func(w *rankedWorld) { w.agree(1, 2, 1) }, 1, 0},
-		"all are unfit":      {func(w *rankedWorld) { w.agree(unfit, unfit, unfit) }, 1, 0},
-		"two are unfit":      {func(w *rankedWorld) { w.agree(unfit, 5, unfit) }, 2, 1},
+		"all are unfit":      {func(w *rankedWorld) { w.agree(Unfit, Unfit, Unfit) }, 1, 0},
+		"two are unfit":      {func(w *rankedWorld) { w.agree(Unfit, 5, Unfit) }, 2, 1},
 		"a preference":       {func(w *rankedWorld) { w.agree(2, 1, 0) }, 3, 1},
 		"the best is silent": {func(w *rankedWorld) { w.agree(2, 1, 0); w.mute = 3 }, 2, 2},
 		"nobody accepts":     {func(w *rankedWorld) { w.agree(1, 1, 0); w.mute = 3 }, 1, 1},
 		"the nodes disagree": {func(w *rankedWorld) {
 			w.ranks[1], w.ranks[2] = [4]int{0, 1, 0, 1}, [4]int{0, 0, 1, 1}
 		}, 2, 1},
+		"the best knows that it is unfit": {func(w *rankedWorld) {
+			w.agree(2, 1, 0)
+			w.ranks[3][3] = Unfit
+		}, 2, 2},
 		"the best is dead": {func(w *rankedWorld) {
 			w.agree(1, 1, 0)
 			w.nodes[3].crash()
@@ -122,7 +123,7 @@ func TestBackgroundWorkElectsTheBestVoter(t *testing.T) {
 			w.transfer(2, 1)
 			wake := prepare(w.leader(2))
 			w.sleep(2)
-			w.agree(unfit, 1, 0)
+			w.agree(Unfit, 1, 0)
 			if _, next, _ := w.nodes[2].table.Route(key("k")); next != 3 {
 				t.Errorf("a lookup names %v", next)
 			}

@@ -2,13 +2,13 @@ package server
 
 import (
 	"context"
-	"math"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/placement/rules"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
+	"github.com/flotilla-kv/flotilla/ranges"
 )
 
 // leaderPolicy is the placement driver's latest metapb.LeaderPolicy. It is immutable.
@@ -35,7 +35,7 @@ func (n *node) applyLeaderPolicy(p *metapb.LeaderPolicy) {
 func (n *node) leaderRank(of ids.NodeID, key []byte) int {
 	p := n.leaderPolicy.Load()
 	if of == n.self && n.mustNotLead() || of != n.self && slices.Contains(p.unfit, uint64(of)) {
-		return math.MaxInt
+		return ranges.Unfit
 	}
 	rule := p.rules.Of(key)
 	if len(rule.Leaders) == 0 {
