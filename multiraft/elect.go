@@ -58,6 +58,13 @@ func isLive(p *nodelease.Peer) bool {
 // use.
 func (h *Host) IsLive(n ids.NodeID) bool { return isLive(h.cfg.Support.Peer(n)) }
 
+// IsPresent is IsLive without the presumption about a node that has never supported this one. It is
+// safe for concurrent use.
+func (h *Host) IsPresent(n ids.NodeID) bool {
+	p := h.cfg.Support.Peer(n)
+	return p.Promise() != 0 || p.Present()
+}
+
 func shuffle(r ids.RangeID, id ids.ReplicaID) uint64 { return nodelease.GroupHash(r, id, 0) }
 
 // electionTimeout returns a randomized number of ticks to wait for a leader's next message or for

@@ -65,6 +65,7 @@ type dormancy struct {
 	loads, unloads, reads atomic.Uint64
 	electing              atomic.Int64 // the replicas with sleeper.electing
 	throttled             atomic.Int64 // this step's requests, if the node is far above its limit
+	crowded               atomic.Bool  // !isNearLimit as of this step, for callers that hold locks
 
 	mu     sync.Mutex
 	waking []waking // in the order of loading
@@ -104,10 +105,20 @@ func (t *Table) openMarks() {
 		Self: t.cfg.Node, Incarnation: t.cfg.Store.Identity().Record().Incarnation,
 		Clock: t.cfg.Clock, Compare: t.cfg.CompareMarks,
 		GCDelay: gcDelay(t.cfg.GCWindow), RangeSize: t.cfg.RangeSize,
-		Live: func(n ids.NodeID) bool { return t.host.IsLive(n) },
+		Live: t.isLiveVoter,
 		// Without support, nodes that share only dormant ranges would take each other for dead.
 		Want: func(n ids.NodeID, delta int) { t.host.WantSupport(n, delta) },
 	})
+}
+
+// isLiveVoter reports whether a node counts toward the quorum of a dormant range. A node that
+// starts during an outage never sees its peers fail. Without room it must not presume them alive,
+// or it would load replicas without end, none of which can sleep again.
+func (t *Table) isLiveVoter(n ids.NodeID) bool {
+	if t.dormancy.crowded.Load() {
+		return t.host.IsPresent(n)
+	}
+	return t.host.IsLive(n)
 }
 
 // startMarks adds the marks that Start has found, after the other replicas.
@@ -391,6 +402,7 @@ func (r *Replica) reportUnmarked() {
 func (t *Table) MaintainDormancy() {
 	t.dormancy.step.Add(1)
 	t.dormancy.throttled.Store(0)
+	t.dormancy.crowded.Store(!t.isNearLimit())
 	t.endElectionWaits()
 	t.dormancy.marks.Advance()
 	t.wakeDue()

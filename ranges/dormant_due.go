@@ -26,8 +26,8 @@ const (
 	// minExpirySleep keeps a range loaded if its next expiry is closer than this. Such a range is
 	// in use, and each new leader would read all of it to rebuild its expiryIndex.
 	minExpirySleep = time.Minute
-	// From this Table.overflow on, such a range sleeps anyway, or a large table with a TTL would
-	// fill the memory. Its deletions then wait for their turn in wakeDue. Reads do not need them.
+	// From this Table.overflow of any voter on, such a range sleeps anyway, or a table with a TTL
+	// would fill the memory. Its deletions then wait for their turn in wakeDue. Reads need none.
 	expiryOverflow = 0.5
 	// For each kind of work, a step loads due ranges of about sparseBytes, of which each counts as
 	// at least minDueBytes.
@@ -41,7 +41,7 @@ func gcDelay(window time.Duration) int64 { return (window / gcSteps * gcDelaySte
 
 // dueTimes returns the due times for a leader's mark. ok is false if the range has work to do too
 // soon to sleep. It must run on the Raft worker.
-func (r *Replica) dueTimes(s *state) (due multiraft.Sleep, ok bool) {
+func (r *Replica) dueTimes(s *state, need urgency) (due multiraft.Sleep, ok bool) {
 	if canary.On(canary.DueTimeLost) {
 		return due, true
 	}
@@ -49,7 +49,7 @@ func (r *Replica) dueTimes(s *state) (due multiraft.Sleep, ok bool) {
 	wall := cfg.Physical.Wall()
 	if s.mayExpire() {
 		x, soon := r.maint.expiry, min(minExpirySleep, cfg.GCWindow)+expiryLead
-		if r.table.overflow() > expiryOverflow {
+		if need == shortOfMemory {
 			soon = time.Millisecond
 		}
 		if x == nil || x.sweeping || x.next != 0 && x.next-wall < soon.Milliseconds() {

@@ -236,3 +236,53 @@ func TestANodeFarAboveItsLimitLoadsFewReplicasPerStep(t *testing.T) {
 		}
 	}
 }
+
+// Replicas without a leader cannot sleep, so each load would be for good.
+func TestANodeWithoutRoomLoadsNothingWhileItsPeersAreDown(t *testing.T) {
+	t.Parallel()
+	for _, restarts := range []bool{false, true} {
+		t.Run(fmt.Sprint("restarts=", restarts), func(t *testing.T) {
+			t.Parallel()
+			w := withLimits(t, func(c *Config) { c.GCWindow = 10 * time.Second })
+			w.leader(2).put("k", "old")
+			w.leader(2).put("k", "new")
+			w.sleep(2)
+			n := w.nodes[1]
+			for _, peer := range w.nodes[2:] {
+				peer.flush()
+				peer.crash()
+			}
+			if restarts { // it has then never seen them fail
+				n.flush()
+				n.crash()
+				n.restart()
+			}
+			w.pin(1100)
+			if w.live(25); n.table.MarkOf(2) == "" {
+				t.Fatal("the range was loaded for its garbage")
+			}
+			if wantCode(t, n.do(n.putRequest("k", "v")), kv.CodeNotLeader); n.table.MarkOf(2) == "" {
+				t.Fatal("the range was loaded for a write")
+			}
+			w.nodes[2].restart()
+			if w.live(3); n.table.Counters().Loads == 0 {
+				t.Error("the range was not loaded after its quorum had returned")
+			}
+		})
+	}
+}
+
+func TestARangeThatExpiresSoonSleepsForAFollowerThatIsShortOfMemory(t *testing.T) {
+	t.Parallel()
+	w := withLimits(t, nil)
+	w.transfer(2, 1)
+	w.leader(2).putTTL("k", "v", 40*time.Second)
+	w.limits = map[ids.NodeID]int{3: 0}
+	if w.live(6); w.marksOf(2) != 0 {
+		t.Fatal("the range sleeps although all nodes have room")
+	}
+	w.pin(minOverflow * expiryOverflow)
+	if w.live(6); w.marksOf(2) != 3 {
+		t.Error("the range does not sleep")
+	}
+}
