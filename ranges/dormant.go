@@ -9,6 +9,7 @@ import (
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/dormant"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/internal/roundtrip"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -85,9 +86,10 @@ type waking struct {
 type sleeper struct {
 	usedAt atomic.Uint32 // dormancy.step
 	gcDue  atomic.Int64  // when its oldest garbage can be collected, in Unix milliseconds, or 0
-	// sleptAt is the wall time of the mark from which it was loaded, or 0. It is immutable.
-	sleptAt int64
-	heldDue int64 // see clearGCDue
+	// The Newest and Index of the mark from which it was loaded, or 0. They are immutable.
+	sleptAt    hlc.Timestamp
+	sleptIndex ids.Index
+	heldDue    int64 // see clearGCDue
 	// mark is set in a view: a stand-in for a dormant replica, which has no group and serves one
 	// read. It is immutable.
 	mark *dormant.Entry
@@ -204,7 +206,7 @@ func (t *Table) loadMark(e *dormant.Entry, campaign bool) error {
 	r.sleeper.waking.Store(true)
 	r.sleeper.electing.Store(true)
 	r.sleeper.gcDue.Store(h.GCDueWith(gcDelay(r.gcWindow(r.state.Load()))))
-	r.sleeper.sleptAt = h.Newest.Wall()
+	r.sleeper.sleptAt, r.sleeper.sleptIndex = h.Newest, h.Index
 	config := r.groupConfig(campaign)
 	config.Dormant = true
 
@@ -247,23 +249,29 @@ func (t *Table) LoadDormant(id ids.RangeID, appended ids.Term) bool {
 }
 
 // Wake makes dormant ranges hold an election, for the placement driver, which slows down for a node
-// without room. It skips those that would start too many elections, and returns them.
+// without room. It skips those that would start too many elections, and returns them. It drops
+// those that it must not load, because the driver names a range again while a voter is behind.
 func (t *Table) Wake(ranges []uint64) (skipped []uint64) {
 	for i, id := range ranges {
 		if !t.mayWakeInBackground() {
 			return ranges[i:]
 		}
-		if e := t.dormancy.marks.Get(ids.RangeID(id)); e != nil {
+		if e := t.dormancy.marks.Get(ids.RangeID(id)); e != nil && t.mayLoad(e) {
 			t.wake(e)
 		}
 	}
 	return nil
 }
 
+// mayLoad reports whether the node has room for a replica, or the range can elect a leader.
+// Replicas without a leader cannot sleep, so they would fill the memory during an outage.
+func (t *Table) mayLoad(e *dormant.Entry) bool {
+	return t.isNearLimit() || t.dormancy.marks.MayElect(e)
+}
+
 // loadForRequest loads the replica that a request needs, or returns the response to the request.
 func (t *Table) loadForRequest(e *dormant.Entry) (*Replica, *kv.Response) {
-	// Replicas without a leader cannot sleep, so they would fill the memory during an outage.
-	if !t.isNearLimit() && !t.dormancy.marks.MayElect(e) {
+	if !t.mayLoad(e) {
 		return nil, &kv.Response{Code: kv.CodeNotLeader}
 	}
 	if t.spareElections() <= 0 {

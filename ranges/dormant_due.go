@@ -67,7 +67,7 @@ func (r *Replica) dueTimes(s *state, need urgency) (due multiraft.Sleep, ok bool
 	due.GCDue = wall + delay
 	// A loaded leader collects so much garbage as soon as it can. If the last pass came too early
 	// for some of it, that must not wait for another whole window.
-	all := r.sleeper.sleptAt + delay
+	all := r.sleeper.sleptAt.Wall() + delay
 	if all > wall && s.data.Stats.GarbageBytes >= r.table.gcTrigger {
 		due.GCDue = all
 	}

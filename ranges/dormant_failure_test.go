@@ -264,6 +264,9 @@ func TestANodeWithoutRoomLoadsNothingWhileItsPeersAreDown(t *testing.T) {
 			if wantCode(t, n.do(n.putRequest("k", "v")), kv.CodeNotLeader); n.table.MarkOf(2) == "" {
 				t.Fatal("the range was loaded for a write")
 			}
+			if kept := n.table.Wake([]uint64{2}); n.table.MarkOf(2) == "" || kept != nil {
+				t.Fatalf("the range was loaded for the driver, or is queued: %v", kept)
+			}
 			w.nodes[2].restart()
 			if w.live(3); n.table.Counters().Loads == 0 {
 				t.Error("the range was not loaded after its quorum had returned")

@@ -33,6 +33,8 @@ import (
 //   - The note is only in memory, but every later leader of the key starts with a clock at or above
 //     the read (R9), and refuses all requests that were issued up to then. That includes the leader
 //     of a split's right half, and one that absorbs the key in a merge.
+//   - The direct successor of a leader that slept refuses only the requests up to its mark
+//     (inheritedAborts).
 //   - A leader that drops its notes likewise refuses all requests up to the latest of them.
 //
 // A refusal of the guard is confirmed like a read at I, so it is final too.
@@ -89,12 +91,28 @@ func (a *abortedRequests) trim(now hlc.Timestamp) {
 	a.issued, a.order = nil, nil
 }
 
-// abortAll aborts all requests so far. REQUIRES: now is the clock, which is above those in memory.
+// abortAll aborts all requests up to now. REQUIRES: none in memory was issued later.
 func (a *abortedRequests) abortAll(now hlc.Timestamp) {
 	if len(a.order) > 0 {
 		a.onNode.Add(-int64(len(a.order)))
 	}
 	*a = abortedRequests{floor: now, onNode: a.onNode}
+}
+
+// inheritedAborts returns a timestamp at or above all requests that earlier leaders have aborted.
+//
+// That is usually the new leader's clock, which would refuse the very request that has woken a
+// dormant range. But a leader aborts or refuses requests only after it has committed an entry. If
+// the new leader's first entry directly follows the mark's last, no leader in between has done so.
+// The mark's Newest then suffices: it is this node's clock after the last leader had stopped
+// serving, and the stamp on that leader's notice covers its aborts and its own floor (R9e).
+//
+// REQUIRES: the last applied entry is the new leader's.
+func (r *Replica) inheritedAborts(s *state) hlc.Timestamp {
+	if z := &r.sleeper; z.sleptIndex != 0 && s.applied == z.sleptIndex+1 {
+		return z.sleptAt
+	}
+	return s.lead.lowWater
 }
 
 // noteWriter records the client of the last recorded write, which may be a guard. Searching the

@@ -136,3 +136,47 @@ func TestAbortedRequestsAreBoundedPerNode(t *testing.T) {
 		t.Errorf("the node kept %d requests, and counts %d after dropping them", kept, onNode.Load())
 	}
 }
+
+func TestSleepAbortsNoSingleUseRequest(t *testing.T) {
+	t.Parallel()
+	for _, waker := range []ids.NodeID{1, 2} { // the last leader, and a follower
+		t.Run(fmt.Sprint(waker), func(t *testing.T) {
+			t.Parallel()
+			p := &pair{world: withLimits(t, nil), t: t}
+			p.transfer(2, 1)
+			// Only the leader's clock has seen the time of this request.
+			aborted, applied := p.issue(), p.issue()
+			wantCode(t, p.deliver(applied), kv.CodeOK)
+			aborted.Issued = hlc.New(aborted.Issued.Wall()+200, 0)
+			wantCode(t, p.abortRequest(aborted), kv.CodeOK)
+			ended := []kv.SingleUse{aborted, applied}
+			checkEnded := func() {
+				t.Helper()
+				for i, s := range ended {
+					if r := p.deliver(s); !r.RequestEnded() {
+						t.Errorf("a late delivery of request %d got %+v", i, r)
+					}
+				}
+			}
+			for round := range uint64(2) {
+				p.sleep(2)
+				p.live(1)
+				first := kv.SingleUse{Hash: 1 + 2*round, Key: key("x"), Issued: p.nodes[waker].stamp()}
+				second := first
+				second.Hash++
+				clear(p.limits)
+				p.wakeOn(waker, 2)
+				wantCode(t, p.deliver(first), kv.CodeOK)
+				wantCode(t, p.abortRequest(second), kv.CodeOK)
+				ended = append(ended, first, second)
+				checkEnded()
+			}
+			// Node 3 has the same mark, but that does not cover the abort by the leader in between.
+			p.transfer(2, 3)
+			checkEnded()
+			if got := p.guardLeader().get("x"); got != "3" {
+				t.Errorf("the counter is %s, want 3", got)
+			}
+		})
+	}
+}

@@ -139,7 +139,6 @@ type writeResult struct {
 func (m *recentWrites) start(lowWater hlc.Timestamp, applied ids.Index) {
 	m.clear()
 	m.memFloor, m.floorIndex = lowWater, applied
-	m.aborted.abortAll(lowWater)
 	m.epoch++
 	m.filter.reset(m)
 }

@@ -37,7 +37,7 @@ type Header struct {
 	// When the range must collect garbage, and delete expired keys, in Unix milliseconds. 0 means
 	// that it has none.
 	GCDue, ExpiryDue int64
-	// Newest is at or above all versions in the replica.
+	// Newest is at or above all versions in the replica, and the leader's clock when it slept.
 	Newest hlc.Timestamp
 }
 
