@@ -62,7 +62,7 @@ func (n *node) requestCampaign(to ids.NodeID, id ids.RangeID, term ids.Term, don
 		ctx, cancel := context.WithTimeout(context.Background(),
 			n.router.Extend(n.cfg.SupportDuration))
 		defer cancel()
-		reply, err := adminpb.NewMarksClient(conn).Campaign(ctx,
+		reply, err := adminpb.NewCampaignsClient(conn).Campaign(ctx,
 			&adminpb.CampaignRequest{RangeId: uint64(id), Term: uint64(term)})
 		return func() { done(err == nil && reply.GetAccepted()) }
 	})

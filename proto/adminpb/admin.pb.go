@@ -6802,9 +6802,10 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\x04Time\x12\x1b.flotilla.admin.TimeRequest\x1a\x19.flotilla.admin.TimeReply\x12>\n" +
 	"\x04Held\x12\x1b.flotilla.admin.HeldRequest\x1a\x19.flotilla.admin.HeldReply2R\n" +
 	"\aRollout\x12G\n" +
-	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2\xa4\x01\n" +
+	"\aApplied\x12\x1e.flotilla.admin.AppliedRequest\x1a\x1c.flotilla.admin.AppliedReply2X\n" +
 	"\x05Marks\x12O\n" +
-	"\aCompare\x12\".flotilla.meta.CompareMarksRequest\x1a .flotilla.meta.CompareMarksReply\x12J\n" +
+	"\aCompare\x12\".flotilla.meta.CompareMarksRequest\x1a .flotilla.meta.CompareMarksReply2W\n" +
+	"\tCampaigns\x12J\n" +
 	"\bCampaign\x12\x1f.flotilla.admin.CampaignRequest\x1a\x1d.flotilla.admin.CampaignReply2\x8e\x01\n" +
 	"\bContests\x12?\n" +
 	"\aContest\x12\x16.flotilla.meta.Contest\x1a\x1c.flotilla.admin.ContestReply\x12A\n" +
@@ -7037,7 +7038,7 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	66,  // 92: flotilla.admin.Control.Held:input_type -> flotilla.admin.HeldRequest
 	64,  // 93: flotilla.admin.Rollout.Applied:input_type -> flotilla.admin.AppliedRequest
 	104, // 94: flotilla.admin.Marks.Compare:input_type -> flotilla.meta.CompareMarksRequest
-	0,   // 95: flotilla.admin.Marks.Campaign:input_type -> flotilla.admin.CampaignRequest
+	0,   // 95: flotilla.admin.Campaigns.Campaign:input_type -> flotilla.admin.CampaignRequest
 	91,  // 96: flotilla.admin.Contests.Contest:input_type -> flotilla.meta.Contest
 	69,  // 97: flotilla.admin.Contests.Claim:input_type -> flotilla.admin.ClaimRequest
 	2,   // 98: flotilla.admin.Access.ShowAccess:input_type -> flotilla.admin.ShowAccessRequest
@@ -7069,7 +7070,7 @@ var file_proto_adminpb_admin_proto_depIdxs = []int32{
 	67,  // 124: flotilla.admin.Control.Held:output_type -> flotilla.admin.HeldReply
 	65,  // 125: flotilla.admin.Rollout.Applied:output_type -> flotilla.admin.AppliedReply
 	106, // 126: flotilla.admin.Marks.Compare:output_type -> flotilla.meta.CompareMarksReply
-	1,   // 127: flotilla.admin.Marks.Campaign:output_type -> flotilla.admin.CampaignReply
+	1,   // 127: flotilla.admin.Campaigns.Campaign:output_type -> flotilla.admin.CampaignReply
 	68,  // 128: flotilla.admin.Contests.Contest:output_type -> flotilla.admin.ContestReply
 	70,  // 129: flotilla.admin.Contests.Claim:output_type -> flotilla.admin.ClaimReply
 	3,   // 130: flotilla.admin.Access.ShowAccess:output_type -> flotilla.admin.ShowAccessReply
@@ -7117,7 +7118,7 @@ func file_proto_adminpb_admin_proto_init() {
 			NumEnums:      0,
 			NumMessages:   84,
 			NumExtensions: 0,
-			NumServices:   9,
+			NumServices:   10,
 		},
 		GoTypes:           file_proto_adminpb_admin_proto_goTypes,
 		DependencyIndexes: file_proto_adminpb_admin_proto_depIdxs,

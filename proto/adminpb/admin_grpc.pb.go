@@ -1198,8 +1198,7 @@ var Rollout_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Marks_Compare_FullMethodName  = "/flotilla.admin.Marks/Compare"
-	Marks_Campaign_FullMethodName = "/flotilla.admin.Marks/Campaign"
+	Marks_Compare_FullMethodName = "/flotilla.admin.Marks/Compare"
 )
 
 // MarksClient is the client API for Marks service.
@@ -1209,8 +1208,6 @@ const (
 // Marks lets a node confirm that its dormant replicas are current. Only nodes may call it.
 type MarksClient interface {
 	Compare(ctx context.Context, in *metapb.CompareMarksRequest, opts ...grpc.CallOption) (*metapb.CompareMarksReply, error)
-	// Campaign asks a node to load a dormant replica and start an election.
-	Campaign(ctx context.Context, in *CampaignRequest, opts ...grpc.CallOption) (*CampaignReply, error)
 }
 
 type marksClient struct {
@@ -1231,16 +1228,6 @@ func (c *marksClient) Compare(ctx context.Context, in *metapb.CompareMarksReques
 	return out, nil
 }
 
-func (c *marksClient) Campaign(ctx context.Context, in *CampaignRequest, opts ...grpc.CallOption) (*CampaignReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(CampaignReply)
-	err := c.cc.Invoke(ctx, Marks_Campaign_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // MarksServer is the server API for Marks service.
 // All implementations must embed UnimplementedMarksServer
 // for forward compatibility.
@@ -1248,8 +1235,6 @@ func (c *marksClient) Campaign(ctx context.Context, in *CampaignRequest, opts ..
 // Marks lets a node confirm that its dormant replicas are current. Only nodes may call it.
 type MarksServer interface {
 	Compare(context.Context, *metapb.CompareMarksRequest) (*metapb.CompareMarksReply, error)
-	// Campaign asks a node to load a dormant replica and start an election.
-	Campaign(context.Context, *CampaignRequest) (*CampaignReply, error)
 	mustEmbedUnimplementedMarksServer()
 }
 
@@ -1262,9 +1247,6 @@ type UnimplementedMarksServer struct{}
 
 func (UnimplementedMarksServer) Compare(context.Context, *metapb.CompareMarksRequest) (*metapb.CompareMarksReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Compare not implemented")
-}
-func (UnimplementedMarksServer) Campaign(context.Context, *CampaignRequest) (*CampaignReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Campaign not implemented")
 }
 func (UnimplementedMarksServer) mustEmbedUnimplementedMarksServer() {}
 func (UnimplementedMarksServer) testEmbeddedByValue()               {}
@@ -1305,24 +1287,6 @@ func _Marks_Compare_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Marks_Campaign_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(CampaignRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(MarksServer).Campaign(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Marks_Campaign_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(MarksServer).Campaign(ctx, req.(*CampaignRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Marks_ServiceDesc is the grpc.ServiceDesc for Marks service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1334,9 +1298,113 @@ var Marks_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Compare",
 			Handler:    _Marks_Compare_Handler,
 		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "proto/adminpb/admin.proto",
+}
+
+const (
+	Campaigns_Campaign_FullMethodName = "/flotilla.admin.Campaigns/Campaign"
+)
+
+// CampaignsClient is the client API for Campaigns service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Campaigns lets a node leave a dormant range's election to a better voter. Only nodes may call it.
+type CampaignsClient interface {
+	// Campaign asks a node to load a dormant replica and start an election.
+	Campaign(ctx context.Context, in *CampaignRequest, opts ...grpc.CallOption) (*CampaignReply, error)
+}
+
+type campaignsClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewCampaignsClient(cc grpc.ClientConnInterface) CampaignsClient {
+	return &campaignsClient{cc}
+}
+
+func (c *campaignsClient) Campaign(ctx context.Context, in *CampaignRequest, opts ...grpc.CallOption) (*CampaignReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CampaignReply)
+	err := c.cc.Invoke(ctx, Campaigns_Campaign_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// CampaignsServer is the server API for Campaigns service.
+// All implementations must embed UnimplementedCampaignsServer
+// for forward compatibility.
+//
+// Campaigns lets a node leave a dormant range's election to a better voter. Only nodes may call it.
+type CampaignsServer interface {
+	// Campaign asks a node to load a dormant replica and start an election.
+	Campaign(context.Context, *CampaignRequest) (*CampaignReply, error)
+	mustEmbedUnimplementedCampaignsServer()
+}
+
+// UnimplementedCampaignsServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedCampaignsServer struct{}
+
+func (UnimplementedCampaignsServer) Campaign(context.Context, *CampaignRequest) (*CampaignReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Campaign not implemented")
+}
+func (UnimplementedCampaignsServer) mustEmbedUnimplementedCampaignsServer() {}
+func (UnimplementedCampaignsServer) testEmbeddedByValue()                   {}
+
+// UnsafeCampaignsServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to CampaignsServer will
+// result in compilation errors.
+type UnsafeCampaignsServer interface {
+	mustEmbedUnimplementedCampaignsServer()
+}
+
+func RegisterCampaignsServer(s grpc.ServiceRegistrar, srv CampaignsServer) {
+	// If the following call panics, it indicates UnimplementedCampaignsServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Campaigns_ServiceDesc, srv)
+}
+
+func _Campaigns_Campaign_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CampaignRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CampaignsServer).Campaign(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Campaigns_Campaign_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CampaignsServer).Campaign(ctx, req.(*CampaignRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Campaigns_ServiceDesc is the grpc.ServiceDesc for Campaigns service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Campaigns_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "flotilla.admin.Campaigns",
+	HandlerType: (*CampaignsServer)(nil),
+	Methods: []grpc.MethodDesc{
 		{
 			MethodName: "Campaign",
-			Handler:    _Marks_Campaign_Handler,
+			Handler:    _Campaigns_Campaign_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

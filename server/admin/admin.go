@@ -119,6 +119,7 @@ func (a *Service) Register(g grpc.ServiceRegistrar) {
 	adminpb.RegisterAdminServer(g, a)
 	adminpb.RegisterRolloutServer(g, rolloutService{table: a.table})
 	adminpb.RegisterMarksServer(g, marksService{table: a.table, acceptedBy: a.cfg.AcceptedBy})
+	adminpb.RegisterCampaignsServer(g, campaignsService{table: a.table})
 	adminpb.RegisterRecoveryServer(g, newRecoveryService(a))
 	adminpb.RegisterAccessServer(g, a)
 	adminpb.RegisterCopiesServer(g, a)

@@ -36,7 +36,13 @@ func (s marksService) Compare(
 	return reply, nil
 }
 
-func (s marksService) Campaign(
+// campaignsService starts elections for nodes that should not lead a dormant range themselves.
+type campaignsService struct {
+	adminpb.UnimplementedCampaignsServer
+	table *ranges.Table
+}
+
+func (s campaignsService) Campaign(
 	_ context.Context, r *adminpb.CampaignRequest,
 ) (*adminpb.CampaignReply, error) {
 	accepted := s.table.Campaign(ids.RangeID(r.GetRangeId()), ids.Term(r.GetTerm()))

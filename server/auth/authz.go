@@ -117,6 +117,7 @@ func NodesOnly(ctx context.Context, method string) bool {
 		strings.HasPrefix(method, "/"+adminpb.Contests_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+adminpb.Rollout_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+adminpb.Marks_ServiceDesc.ServiceName+"/") ||
+		strings.HasPrefix(method, "/"+adminpb.Campaigns_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+repairpb.Repair_ServiceDesc.ServiceName+"/") ||
 		strings.HasPrefix(method, "/"+rpc.PeerService+"/") || noderpc.IsForwarded(ctx)
 }
