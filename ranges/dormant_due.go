@@ -74,7 +74,7 @@ func (r *Replica) dueTimes(s *state, need urgency) (due multiraft.Sleep, ok bool
 	if earlier := r.sleeper.gcDue.Load(); earlier != 0 {
 		due.GCDue = min(due.GCDue, earlier)
 	}
-	if held := r.sleeper.heldDue; held > r.table.heldAfter() {
+	if held := r.sleeper.heldDue; held != 0 {
 		due.GCDue = min(due.GCDue, held)
 	}
 	return due, true
@@ -93,10 +93,14 @@ func (r *Replica) collectIfDue(s *state) {
 }
 
 // clearGCDue runs on the Raft worker when garbage gets its pass. If a backup holds that garbage,
-// the next mark keeps its due time. A new time would make it wait for a later checkpoint.
+// the next mark keeps its due time, unless there is a pass after the backup has released it. A new
+// time would make it wait for a later checkpoint.
 func (r *Replica) clearGCDue() {
 	z, heldAfter := &r.sleeper, r.table.heldAfter()
-	if due := z.gcDue.Swap(0); due > heldAfter && z.heldDue <= heldAfter {
+	if z.heldDue <= heldAfter {
+		z.heldDue = 0
+	}
+	if due := z.gcDue.Swap(0); due > heldAfter && z.heldDue == 0 {
 		z.heldDue = due
 	}
 }

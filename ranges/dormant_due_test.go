@@ -187,7 +187,10 @@ func TestMuchDormantGarbageDoesNotWaitForASecondWindow(t *testing.T) {
 
 func TestLoadsDoNotMakeGarbageWaitForALaterCheckpoint(t *testing.T) {
 	t.Parallel()
-	for _, loads := range []int{0, 2} {
+	for _, c := range []struct {
+		loads     int
+		sleepLate bool // only once the checkpoint has advanced
+	}{{0, false}, {2, false}, {0, true}, {2, true}} {
 		w := withLimits(t, func(c *Config) { c.GCWindow = 4 * time.Second })
 		checkpoint := w.leader(2).put("k", "old")
 		live := func(seconds int) {
@@ -203,17 +206,25 @@ func TestLoadsDoNotMakeGarbageWaitForALaterCheckpoint(t *testing.T) {
 		live(2)
 		next := w.nodes[1].stamp()
 		live(12) // the loaded leader fails to collect
-		w.limits = map[ids.NodeID]int{1: 0, 2: 0, 3: 0}
-		for live(4); loads > 0; loads-- {
+		none := map[ids.NodeID]int{1: 0, 2: 0, 3: 0}
+		w.limits = none
+		live(4)
+		for range c.loads {
 			w.nodes[1].table.Wake([]uint64{2})
 			live(5)
 		}
 		if before := w.storedStats(2); before.Versions != 2 {
 			t.Fatalf("during the hold the range has %v", before)
 		}
+		if c.sleepLate {
+			w.limits = map[ids.NodeID]int{}
+			w.nodes[1].table.Wake([]uint64{2})
+			live(2)
+			w.limits = none
+		}
 		checkpoint = next
 		if live(12); w.storedStats(2).Versions != 1 {
-			t.Errorf("after %d loads the range has %v", w.loads(), w.storedStats(2))
+			t.Errorf("%+v: after %d loads the range has %v", c, w.loads(), w.storedStats(2))
 		}
 	}
 }
