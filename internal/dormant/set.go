@@ -30,7 +30,7 @@ type Config struct {
 	// another node.
 	Want func(n ids.NodeID, delta int)
 	// GCDelay is how many milliseconds after a write its garbage can be collected, and RangeSize
-	// the size above which a range is split. A mark may be older than either setting. 0 is none.
+	// the size above which a range is split. A mark may predate either setting. 0 means unset.
 	GCDelay, RangeSize int64
 }
 

@@ -78,7 +78,7 @@ wait`
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if signal.Ignored(c.signal) && c.signal == unix.SIGHUP {
-				t.Skip("SKIPPED: the test runs under nohup")
+				t.Skip("SKIPPED: under nohup, the child inherits an ignored SIGHUP")
 			}
 			dir, pids := t.TempDir(), map[string]int{}
 			cmd := caller(t, dir, script)
