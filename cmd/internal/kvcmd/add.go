@@ -10,6 +10,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 	"github.com/flotilla-kv/flotilla/cmd/internal/kvfile"
+	"github.com/flotilla-kv/flotilla/cmd/internal/txnscript"
 	"github.com/flotilla-kv/flotilla/ops"
 )
 
@@ -39,11 +40,9 @@ first addition starts the window of a rate limit.`,
 			if err != nil {
 				return err
 			}
-			delta := int64(1)
-			if len(args) > 1 {
-				if delta, err = strconv.ParseInt(args[1], 10, 64); err != nil {
-					return cli.Usagef("invalid DELTA %q: use a whole number that fits into 64 bits, such as 5 or -1", args[1])
-				}
+			delta, err := txnscript.ParseDelta(args[1:])
+			if err != nil {
+				return err
 			}
 			ctx := ops.Prefetch(cmd.Context(), key)
 			return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {

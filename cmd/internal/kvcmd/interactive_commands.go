@@ -39,7 +39,7 @@ func (t *Transaction) command(a *cli.App, name string) *cobra.Command {
 	return &cobra.Command{
 		Use: name, Hidden: true, DisableFlagParsing: true,
 		RunE: func(*cobra.Command, []string) error {
-			return cli.Usagef("%s cannot run in a transaction: use get, scan, put, del and if", name)
+			return cli.Usagef("%s cannot run in a transaction: use get, scan, put, add, del and if", name)
 		},
 	}
 }

@@ -22,6 +22,7 @@ stdin or --file, and is validated in full before anything is sent. Each line is 
   get KEY...        print keys and their values
   scan [PREFIX]     print the keys with a prefix, and their values
   put KEY VALUE     write a value; with --ttl DURATION it expires, with --keep-ttl as before
+  add KEY [DELTA]   add to a counter like kv add, without reading or printing the sum
   delete KEY...     delete keys if they exist; del is the same
   if KEY absent     start a conditional block; the other conditions are if KEY exists,
                     if KEY = VALUE and if KEY version N. Consecutive ifs must all hold.

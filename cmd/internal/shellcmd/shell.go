@@ -28,7 +28,7 @@ keys, and Ctrl-R searches the history. Ctrl-C cancels the running command, and C
 Quote a word that contains spaces. Single quotes are literal. Double quotes support the escapes
 \n, \t, \", \\ and \x00 to \xff. A # at the start of a line, or between spaces, starts a comment.
 
-  begin      start a transaction; get, scan, put and del then use it
+  begin      start a transaction; get, scan, put, add and del then use it
   commit     apply its writes atomically; after a conflict, nothing is written or retried
   rollback   discard it, as leaving the shell does
   if         start a conditional block, as in flotilla txn; it runs atomically at its end

@@ -26,26 +26,14 @@ func TestNothingOfAFailedTransactionOrBlockIsWritten(t *testing.T) {
 		"begn\nput a 1\ncommit", "beign\nput a 1\ncommit", "iff a = 5\nthen\nput a 1\nend",
 	}
 	for _, bad := range []string{
-		"add b 1", "put b", "put 'b", "pt b 1", "put b 1 --ttl x", "begin", "commit now", "del --prefix b",
-		"if b exists\nthen\nend", "if b = 5\nthen\nrollback\nend", "put b \xff", `"" b`,
+		"cas b 1", "put b", "put 'b", "pt b 1", "put b 1 --ttl x", "begin", "commit now", "del --prefix b",
+		"add b x", "if b exists\nthen\nend", "if b = 5\nthen\nrollback\nend", "put b \xff", `"" b`,
 	} {
 		scripts = append(scripts, "begin\nput a 1\n"+bad+"\nput c 1\ncommit")
 	}
-	newRoot := func(a *cli.App) *cobra.Command {
-		root := cli.Group(&cobra.Command{Use: "flotilla", SilenceErrors: true, SilenceUsage: true})
-		a.Bind(root)
-		root.AddCommand(append(kvcmd.Shortcuts(a), kvcmd.KVCommand(a))...)
-		return root
-	}
 	for _, script := range scripts {
 		var out, messages bytes.Buffer
-		a := &cli.App{Stdout: &out, Stderr: &messages}
-		flagErr := newRoot(a).ParseFlags([]string{"--endpoints", clienttest.Start(t, 1).Endpoints()[0]})
-		session, err := cli.NewSession(a)
-		if err = cmp.Or(flagErr, err); err != nil {
-			t.Fatal(err)
-		}
-		s := &shell{app: a, session: session, newRoot: newRoot, interactive: true}
+		s := openShell(t, clienttest.Start(t, 1).Endpoints()[0], &out, &messages)
 		code := 0
 		for line := range strings.SplitSeq(script, "\n") {
 			code = s.execute(t.Context(), line)
@@ -54,7 +42,44 @@ func TestNothingOfAFailedTransactionOrBlockIsWritten(t *testing.T) {
 		if s.execute(t.Context(), "scan"); code == cli.ExitOK || out.String() != "later\t1\n" {
 			t.Errorf("%q ended with code %d and left %q:\n%s", script, code, &out, &messages)
 		}
-		_ = session.Close()
+	}
+}
+
+func openShell(t *testing.T, endpoint string, out, messages io.Writer) *shell {
+	newRoot := func(a *cli.App) *cobra.Command {
+		root := cli.Group(&cobra.Command{Use: "flotilla", SilenceErrors: true, SilenceUsage: true})
+		a.Bind(root)
+		root.AddCommand(append(kvcmd.Shortcuts(a), kvcmd.KVCommand(a))...)
+		return root
+	}
+	a := &cli.App{Stdout: out, Stderr: messages}
+	flagErr := newRoot(a).ParseFlags([]string{"--endpoints", endpoint})
+	session, err := cli.NewSession(a)
+	if err = cmp.Or(flagErr, err); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = session.Close() })
+	return &shell{app: a, session: session, newRoot: newRoot, interactive: true}
+}
+
+// The shell never retries, so an addition that read its counter would fail the first commit.
+func TestAdditionsOfOpenTransactionsDoNotConflict(t *testing.T) {
+	t.Parallel()
+	var out, messages bytes.Buffer
+	endpoint := clienttest.Start(t, 1).Endpoints()[0]
+	first, second := openShell(t, endpoint, &out, &messages), openShell(t, endpoint, &out, &messages)
+	run := func(s *shell, script string) {
+		for line := range strings.SplitSeq(script, "\n") {
+			if s.execute(t.Context(), line) != cli.ExitOK {
+				t.Fatalf("%q failed:\n%s", line, &messages)
+			}
+		}
+	}
+	run(first, "begin\nget other\nadd n -3\nadd m --ttl 1h")
+	run(second, "if other absent\nthen\nadd n -10\nadd m 5\nend")
+	run(first, "commit\nscan")
+	if want := "m\t6\nn\t-13\n"; out.String() != want {
+		t.Errorf("printed %q, want %q", &out, want)
 	}
 }
 

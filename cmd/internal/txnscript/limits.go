@@ -33,7 +33,7 @@ func (l *limits) check(steps []Step) error {
 			if err := l.check(part); err != nil {
 				return err
 			}
-		case "put", "delete":
+		case "put", "add", "delete":
 			before, again := l.written[string(s.key)]
 			if !again {
 				l.bytes += len(s.key)

@@ -186,7 +186,7 @@ func (s *Splitter) checkSemicolon(verb, text string) error {
 	switch verb {
 	case "begin", "commit", "rollback":
 		s.semicolons = ends && verb == "begin"
-	case "get", "put", "del", "if":
+	case "get", "put", "add", "del", "if":
 		if ends && s.semicolons {
 			return errors.New("the final ; would be part of the key or value: remove it, or quote the word")
 		}

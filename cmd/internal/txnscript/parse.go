@@ -16,8 +16,9 @@ import (
 // Step is one statement of a script. An if statement includes its branches.
 type Step struct {
 	line       int
-	verb       string // get, put, delete, scan, if or rollback
+	verb       string // get, put, add, delete, scan, if or rollback
 	key, value []byte
+	delta      int64
 	hex        bool // keys are printed in hex
 	expiry     []client.CompareOption
 
@@ -146,7 +147,7 @@ func (s *parser) statement(l Line) (steps []Step, err error) {
 		return nil
 	})
 	if cmd == nil {
-		return nil, fmt.Errorf("unknown statement %q: a line must start with get, put, delete, scan, if, then, else, end or #", cli.ShortWord(l.Verb))
+		return nil, fmt.Errorf("unknown statement %q: a line must start with get, put, add, delete, scan, if, then, else, end or #", cli.ShortWord(l.Verb))
 	}
 	if s.hex {
 		l.Args = append([]string{"--hex"}, l.Args...)

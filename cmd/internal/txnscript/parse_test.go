@@ -26,6 +26,8 @@ func TestSyntaxErrorsNameLineAndRemedy(t *testing.T) {
 		"put a 1\nbegin\ncommit":             "line 2: a script is one transaction",
 		"begin\nget a\ncommit\nget b":        "line 4: a script is one transaction",
 		"watch a":                            "a line must start with get, put",
+		"add a 1.5":                          `line 1: invalid DELTA "1.5"`,
+		"begin;\nadd a;\ncommit;":            "line 2: the final ; would be part of the key",
 		"get ''":                             "line 1: the key is empty",
 		"get " + long:                        "the limit is",
 		"get \"a":                            `the closing " is missing`,

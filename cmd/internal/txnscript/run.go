@@ -64,6 +64,8 @@ func (t *transaction) step(s *Step) error {
 		return ErrRollback
 	case "put":
 		t.tx.PutWith(s.key, s.value, s.expiry...)
+	case "add":
+		t.tx.Add(s.key, s.delta, s.expiry...)
 	case "delete":
 		t.tx.Delete(s.key)
 	}

@@ -1,14 +1,16 @@
 package txnscript
 
 import (
+	"strconv"
+
 	"github.com/spf13/cobra"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
 )
 
-// Statement returns the command that parses a get, put, del or scan statement and passes its steps
-// to run. It returns nil for any other verb.
+// Statement returns the command that parses a get, put, add, del or scan statement and passes its
+// steps to run. It returns nil for any other verb.
 func Statement(verb string, run func(*cobra.Command, []Step) error) *cobra.Command {
 	cmd := &cobra.Command{}
 	var parse func(args []string) ([]Step, error)
@@ -22,6 +24,9 @@ func Statement(verb string, run func(*cobra.Command, []Step) error) *cobra.Comma
 	case "put":
 		cmd.Use, cmd.Short = "put KEY VALUE", "Write a value when the transaction commits"
 		parse = putStatement(cmd)
+	case "add":
+		cmd.Use, cmd.Short = "add KEY [DELTA]", "Add to a counter when the transaction commits, without reading it"
+		parse = addStatement(cmd)
 	case "scan":
 		cmd.Use, cmd.Short = "scan [PREFIX]", "Print keys and values in the transaction, including its own writes"
 		parse = scanStatement(cmd)
@@ -95,6 +100,36 @@ func putStatement(cmd *cobra.Command) func([]string) ([]Step, error) {
 		one.expiry, err = ttl.Options()
 		return []Step{one}, err
 	}
+}
+
+func addStatement(cmd *cobra.Command) func([]string) ([]Step, error) {
+	one := Step{verb: "add"}
+	var ttl cli.TTLFlag
+	cmd.Args = operands(1, 2)
+	ttl.Register(cmd, "delete the counter this `duration` after the commit, unless it already has an expiry")
+	cli.HexFlag(cmd, &one.hex)
+	return func(args []string) (_ []Step, err error) {
+		if one.key, err = parseKey(args[0], one.hex); err != nil {
+			return nil, err
+		}
+		if one.delta, err = ParseDelta(args[1:]); err != nil {
+			return nil, err
+		}
+		one.expiry, err = ttl.Options()
+		return []Step{one}, err
+	}
+}
+
+// ParseDelta parses what follows the key of an addition. Without an operand, the delta is 1.
+func ParseDelta(args []string) (int64, error) {
+	if len(args) == 0 {
+		return 1, nil
+	}
+	delta, err := strconv.ParseInt(args[0], 10, 64)
+	if err != nil {
+		return 0, cli.Usagef("invalid DELTA %q: use a whole number that fits into 64 bits, such as 5 or -1", args[0])
+	}
+	return delta, nil
 }
 
 func scanStatement(cmd *cobra.Command) func([]string) ([]Step, error) {
