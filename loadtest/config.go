@@ -39,6 +39,7 @@ type TxnConfig struct {
 	Hot      int     // number of hot accounts, which take part in half of the transfers
 	Share    float64 // fraction of transactions in the txn workload
 	Keys     int     // records per transaction in the txn workload
+	Counters int     // number of counters in the objects and counters workloads
 }
 
 // Upper bounds for Config fields.
@@ -90,6 +91,9 @@ func (c *Config) Validate() error {
 		reject(t.Keys < 1 || t.Keys > maxTxnKeys, "--keys %d: must be from 1 to %d", t.Keys, maxTxnKeys)
 		reject(uint64(max(t.Keys, 0)) > c.Records, "--keys %d: must not exceed the number of records (%d)", t.Keys,
 			c.Records)
+	case ObjectsWorkload, CountersWorkload:
+		reject(t.Counters < 0 || t.Counters > maxTxnKeys, "--counters %d: must be from 0 to %d", t.Counters, maxTxnKeys)
+		reject(c.OrderedKeys, "--ordered-keys: this workload needs hashed keys")
 	case WatchWorkload, NodeLeasesWorkload:
 		w := &c.Watch
 		reject(w.Watchers < 0 || w.Watchers > maxClients, "--watchers %d: must be from 0 to %d", w.Watchers,

@@ -77,24 +77,29 @@ func (e statusError) Error() string {
 
 // post sends a request, and returns the number of rows in the response.
 func (j *JSON) post(ctx context.Context, path, format string, args ...any) (rows int, err error) {
+	body, err := j.exchange(ctx, path, bytes.NewReader(fmt.Appendf(nil, format, args...)))
+	return bytes.Count(body, []byte(`"key":`)), err // base64 has no quotes
+}
+
+// exchange sends a request to the next endpoint, and returns the response's body.
+func (j *JSON) exchange(ctx context.Context, path string, request io.Reader) ([]byte, error) {
 	url := j.urls[j.next.Add(1)%uint64(len(j.urls))] + path
-	r, err := http.NewRequestWithContext(ctx, http.MethodPost, url,
-		bytes.NewReader(fmt.Appendf(nil, format, args...)))
+	r, err := http.NewRequestWithContext(ctx, http.MethodPost, url, request)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	if j.requestIDs && path == j.dialect.writePath {
 		r.Header.Set("Idempotency-Key", rand.Text())
 	}
 	response, err := j.client.Do(r)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	body, err := io.ReadAll(response.Body)
 	if _ = response.Body.Close(); err == nil && response.StatusCode != http.StatusOK {
 		err = statusError{response.StatusCode, body}
 	}
-	return bytes.Count(body, []byte(`"key":`)), err // base64 has no quotes
+	return body, err
 }
 
 func base64Of(b []byte) string { return base64.StdEncoding.EncodeToString(b) }

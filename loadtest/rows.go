@@ -22,6 +22,8 @@ const (
 	minRowRecords = 1000
 )
 
+var errNoMultiGet = errors.New("the store does not support reads of several keys")
+
 // MultiGetter is a Store that can read several keys from one current snapshot.
 type MultiGetter interface {
 	// GetAll returns how many of the keys exist.
@@ -32,7 +34,7 @@ type MultiGetter interface {
 func (w *worker) getMany(ctx context.Context) (rows int, err error) {
 	store, ok := w.store.(MultiGetter)
 	if !ok {
-		return 0, errors.New("the store does not support reads of several keys")
+		return 0, errNoMultiGet
 	}
 	keys := make([][]byte, multiGetRows)
 	for i := range keys {

@@ -353,6 +353,11 @@ func (w *worker) attempt(ctx context.Context, now time.Duration, o *outcome) (er
 		return err
 	case InsertWorkload:
 		return w.insertMany(ctx)
+	case ObjectsWorkload:
+		return w.createObject(ctx, o)
+	case CountersWorkload:
+		o.rows, err = w.readCounters(ctx)
+		return err
 	}
 	switch o.operation {
 	case Read:

@@ -120,6 +120,8 @@ func Workloads() []Workload {
 			Share{Create, 25}, Share{Lookup, 55}, Share{List, 10}, Share{Rename, 10},
 		), Uniform},
 		{TxnWorkload, mix(Share{Read, 50}, Share{Update, 50}, Share{Transaction, 0}), Uniform},
+		{ObjectsWorkload, mix(Share{Transaction, 100}), Uniform},
+		{CountersWorkload, mix(Share{Read, 100}), Uniform},
 		{WatchWorkload, mix(Share{Update, 100}, Share{Event, 0}), Uniform},
 		{APIServerWorkload, mix(
 			Share{Read, 30}, Share{Scan, 10}, Share{ReadModifyWrite, 50}, Share{Lease, 10},

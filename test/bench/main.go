@@ -77,8 +77,8 @@ func (o *options) register(f *flag.FlagSet) {
 		}
 		return nil
 	})
-	f.Func("parts", "`list` of measurements; against: loads, reads, writer, distant; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: backup, idle, scan, failures, driver, random", o.setParts)
-	f.Func("protocols", "against, fairness, overload: `list` of protocols: etcd, flotilla; against, overload: also api; against: also api-json", func(list string) error {
+	f.Func("parts", "`list` of measurements; against: loads, reads, writer, distant; counters: reads; backup: base, throughput, recovery, idle; fairness: requests, neighbors; million: backup, idle, scan, failures, driver, random", o.setParts)
+	f.Func("protocols", "`list` of protocols; against: etcd, flotilla, api, api-json; overload: the first three; fairness: the first two; counters: the last three", func(list string) error {
 		o.protocols = split(list)
 		for _, name := range o.protocols {
 			if name != "etcd" && name != "flotilla" && !isPublicAPI(name) {

@@ -92,6 +92,8 @@ func otherSections() []section {
 		{name: "spans", help: "starting a scan and a watch of 10,000 ranges from 50 ms away", run: spans},
 		{name: "scans", help: "scans and a deletion of 1,000 ranges, compared with the previous release",
 			run: scans, defaults: "-records 100000 -runs 5", needs: func(b *bench) { b.otherBuild() }},
+		{name: "counters", help: "transactions that add to two counters, compared with those that do not",
+			run: counters, defaults: "-ranges 8 -records 10 -memory 2048 -protocols flotilla,api-json -parts reads"},
 		{name: "expiry", help: "the latency of other requests while many keys expire",
 			run: expirySection, defaults: "-records 1000000 -duration 15s"},
 		{name: "fairness", help: "one busy tenant among 100, on both protocols, and costly neighbors",

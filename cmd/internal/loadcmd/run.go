@@ -50,6 +50,7 @@ func (t *runFlags) register(s *pflag.FlagSet) {
 	cli.SetChoices(s, "only", "create", "lookup", "list", "rename")
 	s.Float64Var(&t.Share, "share", 0.1, "txn: fraction of operations that are transactions, from 0 to 1")
 	s.IntVar(&t.Keys, "keys", 4, "txn: the number of records that a transaction reads and writes")
+	s.IntVar(&t.Counters, "counters", 2, "objects, counters: the number of counters, spread over the records' ranges")
 	s.IntVar(&t.watch.Watchers, "watchers", 100,
 		"watch, node-leases: the number of watchers (0: only write); node-leases defaults to 3")
 	s.DurationVar(&t.watch.CompactEvery, "compact-every", 5*time.Minute,
@@ -64,8 +65,10 @@ func (t *runFlags) check(workload string, f *flags, s *pflag.FlagSet) error {
 		"share": loadtest.TxnWorkload, "keys": loadtest.TxnWorkload,
 		"watchers": loadtest.WatchWorkload, "span": loadtest.WatchWorkload,
 		"compact-every": loadtest.NodeLeasesWorkload, "only": loadtest.FSWorkload,
+		"counters": loadtest.ObjectsWorkload,
 	} {
 		if name == "watchers" && workload == loadtest.NodeLeasesWorkload ||
+			name == "counters" && workload == loadtest.CountersWorkload ||
 			name == "ranges" && workload == loadtest.FSWorkload {
 			continue
 		}
@@ -109,6 +112,8 @@ const runHelp = `Run a workload over the loaded records:
   get-100  reads of 100 keys at one snapshot  scan-50  scans of 50 rows
   insert-1000  writes of 1,000 new rows with ascending keys; needs no loaded records
   txn      half reads, half updates, and a share of transactions that read and write several records
+  objects  transactions that read two keys, write two new ones, and add to the same --counters
+  counters reads of those counters at one snapshot
   bank     transactions that transfer money between two accounts; needs no loaded records
   fs       file-system metadata: 25 % creates, 55 % lookups, 10 % listings of 32 files with their
            inodes, 10 % renames between directories; needs no loaded records
