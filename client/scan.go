@@ -23,6 +23,8 @@ type KeyValue struct {
 	// Attached is set if the key is attached to a session. It is false for a value that a client of
 	// the previous release has written, or that is older than "flotilla upgrade finalize".
 	Attached bool
+	// IsPrefix is set if the row is a common prefix, which has only a Key; see [WithDelimiter].
+	IsPrefix bool
 }
 
 // scan holds the options and the remaining span of a scan.
@@ -41,6 +43,10 @@ type scan struct {
 	// which may still read any key.
 	held     kv.Check
 	spanOnly bool // see HoldOnlySpan
+
+	prefix, after []byte        // user keys; see WithDelimiter and StartAfter
+	delimiter     *kv.Delimiter // nil if keys are not grouped
+	stored        []byte        // the internal key for which the last common prefix was yielded
 
 	withLocks bool // the keys of locks are not omitted
 	spare     int  // the rows to request beyond the limit, in place of omitted ones
@@ -105,13 +111,13 @@ func (c *Client) Scan(
 			yield(KeyValue{}, err)
 			return
 		}
-		s := scan{lo: lo, hi: hi, held: kv.Check{Key: lo, End: hi}, cluster: c.txns.cluster}
-		s.withLocks = kv.WithinLock(lo, hi)
-		for _, o := range opts {
-			o.applyScan(&s)
+		s := scan{lo: lo, hi: hi, withLocks: kv.WithinLock(lo, hi), cluster: c.txns.cluster}
+		if err := s.apply(opts); err != nil {
+			yield(KeyValue{}, err)
+			return
 		}
-		if s.snapshot != nil && !s.spanOnly {
-			s.held = kv.Check{}
+		if s.snapshot == nil || s.spanOnly {
+			s.held = kv.Check{Key: s.lo, End: s.hi}
 		}
 		at, flags, err := c.readTimestamp(ctx, s.readTime)
 		if err != nil {
@@ -200,7 +206,7 @@ func (c *Client) touch(ctx context.Context, req *kv.Request) {
 func (s *scan) request() *kv.Request {
 	r := &kv.Request{
 		Verb: kv.VerbScan, Key: s.lo, End: s.hi, Flags: s.flags, Timestamp: s.at, Ahead: s.ahead,
-		Stamps: s.stamps,
+		Stamps: s.stamps, Delimiter: s.delimiter,
 	}
 	if left := s.limit - s.count; s.limit > 0 && left <= kv.MaxScanLimit-s.spare {
 		r.Limit = uint32(left + s.spare)
@@ -241,12 +247,15 @@ func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool
 				Detail: fmt.Sprintf("a node returned a key outside the user keyspace: %x", row.Key),
 			}
 		}
-		out := KeyValue{
-			Key: keys.clone(key, keyBlockBytes), Version: Version(row.Version),
-			Expires: kv.ExpiryTime(row.Expiry), Attached: row.Marks&rows.MarkSession != 0,
-		}
-		if s.flags&kv.FlagKeysOnly == 0 {
-			out.Value = values.clone(row.Value, valueBlockBytes)
+		var out KeyValue
+		if prefix := s.delimiter.CommonPrefix(row.Key); prefix != nil {
+			out.Key, out.IsPrefix, s.stored = keys.clone(prefix[1:], keyBlockBytes), true, row.Key
+		} else {
+			out.Key, out.Version = keys.clone(key, keyBlockBytes), Version(row.Version)
+			out.Expires, out.Attached = kv.ExpiryTime(row.Expiry), row.Marks&rows.MarkSession != 0
+			if s.flags&kv.FlagKeysOnly == 0 {
+				out.Value = values.clone(row.Value, valueBlockBytes)
+			}
 		}
 		if !yield(out, nil) {
 			return false, nil
@@ -258,7 +267,7 @@ func (s *scan) take(r *kv.Response, yield func(KeyValue, error) bool) (more bool
 	if !r.More {
 		return false, nil
 	}
-	if s.flags&kv.FlagReverse != 0 {
+	if s.reverse() {
 		s.hi = r.ResumeKey
 	} else {
 		s.lo = r.ResumeKey

@@ -19,8 +19,9 @@ func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, 
 			return
 		}
 		s := scan{lo: lo, hi: hi, withLocks: kv.WithinLock(lo, hi), cluster: tx.c.cluster}
-		for _, o := range opts {
-			o.applyScan(&s)
+		if err := s.apply(opts); err != nil {
+			yield(KeyValue{}, err)
+			return
 		}
 		if s.readTime != (readTime{}) {
 			yield(KeyValue{}, invalidOption("scan", nil, "a transaction or view reads only its own snapshot: omit AtVersion, AtTime and Stale, or use Client.Scan"))
@@ -32,8 +33,8 @@ func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, 
 			return
 		}
 		m := mergedScan{tx: tx, own: own, limit: s.limit, reverse: s.flags&kv.FlagReverse != 0}
-		m.keysOnly = s.flags&kv.FlagKeysOnly != 0
-		check := kv.Check{Key: lo, End: hi}
+		m.keysOnly, m.delimiter = s.flags&kv.FlagKeysOnly != 0, s.delimiter
+		check := kv.Check{Key: s.lo, End: s.hi}
 		// Record the whole span first, because the function may return before this loop does.
 		noted := -1
 		if r.checked {
@@ -142,7 +143,12 @@ func (tx *Tx) endScan(number int, seen kv.Check, from scanStart, m *mergedScan) 
 		return
 	}
 	if number >= 0 && bytes.Compare(seen.Key, seen.End) < 0 {
-		tx.spans[number] = seen
+		spans := m.dependsOn(seen, maxListedSpans-len(tx.spans))
+		tx.spans[number] = spans[0]
+		for _, span := range spans[1:] {
+			tx.quietSpans = setEntry(tx.quietSpans, len(tx.spans), m.quiet)
+			tx.spans = append(tx.spans, span)
+		}
 	}
 	if number >= 0 && m.quiet {
 		tx.quietSpans = setEntry(tx.quietSpans, number, true)
@@ -178,6 +184,8 @@ type mergedScan struct {
 	hidden       int    // the stored rows that the transaction has deleted
 	kept         bool   // there was a stored row that it has not deleted
 	deletedUntil []byte // the position after the hidden rows that precede that one
+
+	listing
 }
 
 // seen returns the part of a span up to the last row.
@@ -218,7 +226,12 @@ func (m *mergedScan) run(rd Reader, s *scan, yield func(KeyValue, error) bool) {
 		var err error
 		more, err = s.take(&r, func(row KeyValue, _ error) bool {
 			hidden := m.hidden
-			if m.left = !m.row(row, yield); m.hidden > hidden && s.limit > 0 {
+			if row.IsPrefix {
+				m.left = !m.prefixRow(rd, s, yield)
+			} else {
+				m.left = !m.row(row, yield)
+			}
+			if m.hidden > hidden && s.limit > 0 {
 				s.limit++
 			}
 			return !m.left
@@ -260,10 +273,8 @@ func (m *mergedScan) page(rd Reader, s *scan) (kv.Response, error) {
 func (m *mergedScan) row(row KeyValue, yield func(KeyValue, error) bool) bool {
 	k := kv.UserKey(m.scratch[:0], row.Key)
 	m.scratch, m.bytes = k, m.bytes+len(k)+len(row.Value)
-	for len(m.own) > 0 && m.before(m.own[0].Key, k) {
-		if !m.next(Result{}, yield) {
-			return false
-		}
+	if !m.ownBefore(k, yield) {
+		return false
 	}
 	written := len(m.own) > 0 && bytes.Equal(m.own[0].Key, k)
 	if written && m.own[0].Delete {
@@ -275,6 +286,16 @@ func (m *mergedScan) row(row KeyValue, yield func(KeyValue, error) bool) bool {
 		return m.next(Result{Value: append([]byte{}, row.Value...), Expires: row.Expires}, yield)
 	}
 	return m.give(k, row, yield)
+}
+
+// ownBefore yields the buffered writes that precede a key. It returns false if the loop has ended.
+func (m *mergedScan) ownBefore(k []byte, yield func(KeyValue, error) bool) bool {
+	for len(m.own) > 0 && m.before(m.own[0].Key, k) {
+		if !m.next(Result{}, yield) {
+			return false
+		}
+	}
+	return true
 }
 
 // hide notes a stored row that the transaction has deleted.
@@ -294,6 +315,9 @@ func (m *mergedScan) next(stored Result, yield func(KeyValue, error) bool) bool 
 	m.own = m.own[1:]
 	if op.Delete {
 		return true
+	}
+	if prefix := m.delimiter.CommonPrefix(op.Key); prefix != nil {
+		return m.givePrefix(op.Key, prefix, yield)
 	}
 	if m.keysOnly {
 		stored.Value = nil

@@ -499,6 +499,7 @@ func (rd *read) scan(it *mvcc.Iterator) *kv.Response {
 		MaxBytes:  maxBytes,
 		Reverse:   reverse,
 		KeysOnly:  req.Flags&kv.FlagKeysOnly != 0,
+		Delimiter: req.Delimiter,
 	})
 	if err != nil {
 		return internalError(err)

@@ -35,7 +35,7 @@ func newVerbs() []verb {
 		check: checkKey, submit: (*Replica).submitRead, read: (*read).get, cached: true,
 	}
 	verbs[kv.VerbScan] = verb{
-		check: checkSpan, submit: (*Replica).submitRead, read: (*read).scan,
+		check: checkScan, submit: (*Replica).submitRead, read: (*read).scan,
 	}
 	verbs[kv.VerbReadTimestamp] = verb{check: checkKey, submit: (*Replica).submitRead}
 	verbs[kv.VerbNodeTimestamp] = verb{check: checkSpan, onNode: (*Table).submitNodeTimestamp}
@@ -122,6 +122,13 @@ func checkNothing(*Table, *kv.Request) *kv.Response { return nil }
 func checkKey(_ *Table, req *kv.Request) *kv.Response { return validateKey(req.Key) }
 
 func checkSpan(_ *Table, req *kv.Request) *kv.Response { return validateSpan(req) }
+
+func checkScan(_ *Table, req *kv.Request) *kv.Response {
+	if d := req.Delimiter; d != nil && d.AnyByte && len(d.Bytes) > kv.MaxDelimiterSet {
+		return invalid("the scan has too many delimiters")
+	}
+	return validateSpan(req)
+}
 
 func checkPut(t *Table, req *kv.Request) *kv.Response {
 	if resp := validateKey(req.Key); resp != nil {

@@ -110,6 +110,7 @@ func (c *Core) begin(now time.Duration, call *Call) {
 	}
 	c.initSub(&op.page, op, r)
 	op.page.node = call.node
+	widenListing(&op.page.req)
 	if r.Stamps != nil && r.Timestamp == 0 && r.Verb != kv.VerbNodeRead {
 		c.saveStamps(r.Stamps)
 	}
@@ -122,7 +123,7 @@ func (c *Core) begin(now time.Duration, call *Call) {
 		c.beginDeletion(now, op)
 	case r.Verb == kv.VerbNodeRead && call.node == 0:
 		c.beginRead(op)
-	case c.startsEmpty(op, r):
+	case c.startsEmpty(op, r), c.listsFewRanges(op):
 		c.beginScan(now, op)
 	default:
 		c.dispatch(now, &op.page)

@@ -58,6 +58,7 @@ type round struct {
 // scanned handles the response to a scan's only request, and normally returns that page.
 func (c *Core) scanned(now time.Duration, l *subrequest, a attempt, r *kv.Response) {
 	op := l.op
+	op.collapse(r)
 	keep := l.req.Ahead.Validated && r.More // the next page may reach the limit in the same range
 	if op.fixed == 0 && uint32(len(r.Rows)) < l.req.Limit && op.clipped(a.key, a.end) && !keep {
 		// The first range alone did not reach the limit, and its timestamp is not valid for the
@@ -70,6 +71,7 @@ func (c *Core) scanned(now time.Duration, l *subrequest, a attempt, r *kv.Respon
 		return
 	}
 	op.advance(l.reached(a, r))
+	op.passPrefix(r.Rows)
 	if bytes.Compare(op.start, op.end) < 0 {
 		size := r.DataBytes()
 		r.Ahead = round{bytes: size, largest: size, cut: r.More}.next(l.req.Ahead)
@@ -80,10 +82,18 @@ func (c *Core) scanned(now time.Duration, l *subrequest, a attempt, r *kv.Respon
 // advance removes the keys before a position, in the order of the scan, from the remaining span.
 func (op *operation) advance(to []byte) {
 	if op.page.reverse() {
-		op.end = to
+		op.end = maxKey(op.start, minKey(op.end, to))
 	} else {
-		op.start = to
+		op.start = minKey(op.end, maxKey(op.start, to))
 	}
+}
+
+// passed reports whether the scan has reached a position.
+func (op *operation) passed(position []byte) bool {
+	if op.page.reverse() {
+		return bytes.Compare(op.end, position) <= 0
+	}
+	return bytes.Compare(op.start, position) >= 0
 }
 
 // bounds returns where the remaining span begins and ends, in the order of the scan.
@@ -154,6 +164,9 @@ func (c *Core) planRound(op *operation) {
 		share = max(min(share, spare/2/wanted), minShare)
 	}
 	c.walk(op, nil, func(e *entry, key, end []byte) bool {
+		if op.expectsToPass(key, end) {
+			return true
+		}
 		size, empty := share, e.seemsEmpty(key) && !window.Within && !op.exports()
 		if empty {
 			size = minShare
@@ -239,6 +252,7 @@ func (c *Core) takeFirst(op *operation) bool {
 		}
 		return false
 	}
+	op.collapse(r)
 	limit := op.rowLimit()
 	if room := limit - len(s.rows); limit > 0 && len(r.Rows) > room {
 		if l.resume = r.Rows[room].Key; l.reverse() {
@@ -257,8 +271,9 @@ func (c *Core) takeFirst(op *operation) bool {
 	if len(op.pending) > 0 || s.round.ranges == 0 || !canary.On(canary.ReadAheadRepeats) {
 		op.advance(l.resume)
 	}
+	op.passPrefix(r.Rows)
 	skips := canary.On(canary.ReadAheadSkips) && s.round.ranges > 0
-	if !bytes.Equal(l.resume, l.want) && !skips {
+	if !bytes.Equal(l.resume, l.want) && !op.passed(l.want) && !skips {
 		// The range has more rows, or else it has split.
 		s.round.cut = r.More && !c.cache.isBoundary(l.resume)
 		if s.round.cut && len(s.rows) == 0 {
@@ -268,7 +283,7 @@ func (c *Core) takeFirst(op *operation) bool {
 		return false
 	}
 	s.round.ranges++
-	return limit == 0 || len(s.rows) < limit
+	return c.dropPassed(op) && (limit == 0 || len(s.rows) < limit)
 }
 
 // endRound drops the requests that the page has not taken, and returns the page unless it is empty.

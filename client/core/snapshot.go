@@ -293,7 +293,8 @@ func (s *snapshot) finish() {
 	r := &s.result
 	r.Timestamp, r.Quiet = s.at, s.outcome == roundQuiet
 	if s.req.Verb == kv.VerbScan {
-		r.Ahead.Current = !s.reachedLimit()
+		// The reads alone do not check the ranges that a delimiter has let them pass.
+		r.Ahead.Current = !s.reachedLimit() && (s.req.Delimiter == nil || s.checked != nil)
 	}
 	s.core.end(s.op, r)
 }

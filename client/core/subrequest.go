@@ -311,7 +311,7 @@ func (c *Core) send(now time.Duration, l *subrequest, n ids.NodeID, ping bool) {
 	if l.req.Stamps != nil && l.req.Timestamp != 0 {
 		c.addStamp(l, n)
 	}
-	c.effects.Send(n, &l.req)
+	c.effects.Send(n, c.sendable(&l.req))
 }
 
 // elsewhere retries a subrequest, avoiding the given node; see Core.again.

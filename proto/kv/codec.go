@@ -45,6 +45,7 @@ import (
 //	 21  exceeds quota (no field)
 //	 22  since 8
 //	 23  age 8
+//	 24  delimiter
 //
 //	identity     client(8) sequence(u) operation(u) floor(8)
 //	ops          count(u) op...
@@ -52,6 +53,7 @@ import (
 //	others       count(u), each bytes
 //	rows         count(u), each key bytes, value bytes, version(8)
 //	descriptors  count(u), each bytes
+//	delimiter    bytes, offset(u), flags(1)
 //
 // Op lifetimes, op issue times and row expiries are one u for each op or row, and are omitted if
 // all are 0. So are row marks, which are one byte for each row. A request with ops has their marks
@@ -102,6 +104,7 @@ const (
 	reqExceedsQuota
 	reqSince
 	reqAge
+	reqDelimiter
 
 	reqKnown = 1<<iota - 1
 )

@@ -63,6 +63,10 @@ func drawRequest(t *rapid.T) Request {
 		r.Expected = nil // it carries the marks
 	}
 	r.Lifetime, r.Since, r.Age = Lifetime(drawTime(t)), drawTime(t), drawTime(t)
+	if rapid.Bool().Draw(t, "delimiter") {
+		r.Delimiter = &Delimiter{Bytes: blob(t, "delimiter"), Offset: rapid.Uint32().Draw(t, "offset"),
+			AnyByte: rapid.Bool().Draw(t, "any byte"), WithLocks: rapid.Bool().Draw(t, "with locks")}
+	}
 	r.ResponseLimit = rapid.Uint32().Draw(t, "response limit")
 	r.Anchor, r.Ticket = blob(t, "anchor"), rapid.Uint64().Draw(t, "ticket")
 	for range rapid.IntRange(0, 3).Draw(t, "others") {

@@ -295,6 +295,9 @@ func (d *decoder) rareFields(r *Request, p uint64) (unknown bool) {
 	if p&reqAge != 0 {
 		r.Age = d.timestamp()
 	}
+	if p&reqDelimiter != 0 {
+		r.Delimiter = d.delimiter()
+	}
 	if p&^uint64(reqKnown) != 0 {
 		r.Verb = 0
 		return true

@@ -29,6 +29,7 @@ func (r *Request) present() uint64 {
 		when(r.ExceedsQuota, reqExceedsQuota) |
 		when(r.Since != 0, reqSince) |
 		when(r.Age != 0, reqAge) |
+		when(r.Delimiter != nil, reqDelimiter) |
 		when(anyAdd(r.Ops), reqOpAdds)
 }
 
@@ -144,6 +145,9 @@ func (r *Request) rareSize(p uint64) (n int) {
 			n += uvarintLen(uint64(r.Ops[i].Issued))
 		}
 	}
+	if p&reqDelimiter != 0 {
+		n += r.Delimiter.size()
+	}
 	return n + 8*bits.OnesCount64(p&(reqEpoch|reqSince|reqAge))
 }
 
@@ -240,6 +244,11 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 			dst = binary.AppendUvarint(dst, uint64(r.Ops[i].Issued))
 		}
 	}
+	return r.appendLast(dst, p)
+}
+
+// appendLast appends the fields from the epoch on.
+func (r *Request) appendLast(dst []byte, p uint64) []byte {
 	if p&reqEpoch != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, r.Epoch)
 	}
@@ -248,6 +257,9 @@ func (r *Request) appendRare(dst []byte, p uint64) []byte {
 	}
 	if p&reqAge != 0 {
 		dst = appendFixed(dst, r.Age)
+	}
+	if p&reqDelimiter != 0 {
+		dst = r.Delimiter.appendTo(dst)
 	}
 	return dst
 }

@@ -157,6 +157,8 @@ type Request struct {
 	Since hlc.Timestamp
 	// Age orders holds and the writes of transactions. It is the same in all attempts.
 	Age hlc.Timestamp
+	// Delimiter, if set, lets a scan omit all but one key of each common prefix.
+	Delimiter *Delimiter
 
 	// Stamps, if set, are those of the request's round, within a client. They are not sent.
 	Stamps *Stamps

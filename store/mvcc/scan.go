@@ -20,6 +20,8 @@ type ScanOptions struct {
 	MaxBytes int
 	Reverse  bool // scan from End down to Start
 	KeysOnly bool // omit values
+	// Delimiter, if set, selects the first live key of each common prefix, without its value.
+	Delimiter *kv.Delimiter
 }
 
 const (
@@ -80,15 +82,23 @@ func (it *Iterator) Visited() int { return it.visited }
 // enough reports whether the page must end before the next key.
 func (p *page) enough() bool { return len(p.rows) >= p.o.Limit || p.seen >= maxScanKeys }
 
-// add copies a row into the page. It returns false if the row would exceed the page's byte limit.
-func (p *page) add(key []byte, v *Version) bool {
-	value := v.Value
-	if p.o.KeysOnly {
+// add copies a key's version into the page, if the scan returns it. It returns the row's common
+// prefix, if it has one, and false if the row would exceed the page's byte limit.
+func (p *page) add(key []byte, v *Version) (prefix []byte, fits bool) {
+	if !v.LiveAt(p.o.Timestamp) || p.o.Delimiter.Omits(v.Marks) {
+		return nil, true
+	}
+	value, common := v.Value, 0
+	if p.o.Delimiter != nil {
+		common = len(p.o.Delimiter.CommonPrefix(key))
+	}
+	keyOnly := p.o.KeysOnly || common > 0
+	if keyOnly {
 		value = nil
 	}
 	n := len(key) + len(value)
 	if len(p.rows) > 0 && p.bytes+n > p.o.MaxBytes {
-		return false
+		return nil, false
 	}
 	p.bytes += n
 	if n > cap(p.arena)-len(p.arena) {
@@ -106,11 +116,13 @@ func (p *page) add(key []byte, v *Version) bool {
 	row := kv.KeyValue{
 		Key: p.arena[at:mid:mid], Version: v.Timestamp, Expiry: v.Expiry, Marks: v.Marks,
 	}
-	if !p.o.KeysOnly {
+	if !keyOnly {
 		row.Value = p.arena[mid:end:end]
 	}
-	p.rows = append(p.rows, row)
-	return true
+	if p.rows = append(p.rows, row); common > 0 {
+		prefix = row.Key[:common]
+	}
+	return prefix, true
 }
 
 func (it *Iterator) scanForward(p *page) error {
@@ -131,11 +143,15 @@ func (it *Iterator) scanForward(p *page) error {
 		} else if !found {
 			continue
 		}
-		if e.version.LiveAt(p.o.Timestamp) && !p.add(e.key, &e.version) {
+		switch prefix, fits := p.add(e.key, &e.version); {
+		case !fits:
 			p.resume = bytes.Clone(e.key)
 			return nil
+		case prefix != nil:
+			it.jump(kv.PrefixEnd(prefix))
+		default:
+			it.next(e.key, deleted)
 		}
-		it.next(e.key, deleted)
 	}
 	return nil
 }
@@ -181,11 +197,17 @@ func (it *Iterator) scanReverse(p *page) error {
 		if err != nil {
 			return err
 		}
-		if a.found && a.LiveAt(p.o.Timestamp) && !p.add(it.saved, &a.Version) {
-			p.resume = append(bytes.Clone(it.saved), 0) // the end bound is exclusive
-			return nil
+		var prefix []byte
+		if fits := true; a.found {
+			if prefix, fits = p.add(it.saved, &a.Version); !fits {
+				p.resume = append(bytes.Clone(it.saved), 0) // the end bound is exclusive
+				return nil
+			}
 		}
-		if a.left && a.state == pebble.IterExhausted || bytes.Equal(it.saved, it.walk.start) {
+		if prefix != nil {
+			it.saved = it.saved[:len(prefix)]
+		}
+		if a.left && a.state == pebble.IterExhausted || bytes.Compare(it.saved, it.walk.start) <= 0 {
 			return nil
 		}
 		if p.enough() {
@@ -193,6 +215,8 @@ func (it *Iterator) scanReverse(p *page) error {
 			return nil
 		}
 		switch {
+		case prefix != nil:
+			it.jump(prefix)
 		case it.skipsAfter(it.saved, a.deleted):
 		case !a.left:
 			it.before()

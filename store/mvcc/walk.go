@@ -65,6 +65,16 @@ func (it *Iterator) last(skipsUpto hlc.Timestamp) bool {
 	return it.it.Last()
 }
 
+// jump continues the walk at a later position. It learns nothing about the keys in between.
+func (it *Iterator) jump(to []byte) bool {
+	if it.gaps != nil {
+		if further := it.gaps.Start(to, it.walk.skipsUpto, it.walk.reverse); further != nil {
+			return it.skip(to, further)
+		}
+	}
+	return it.moveTo(to)
+}
+
 // deletedAt returns the argument of next for a key whose newest version is v.
 func deletedAt(v *Version) hlc.Timestamp {
 	if v.Tombstone {
@@ -102,6 +112,11 @@ func (it *Iterator) skip(from, to []byte) bool {
 	if invariant.Enabled {
 		it.assertGap(from, to)
 	}
+	return it.moveTo(to)
+}
+
+// moveTo moves to the first key beyond a position, in the direction of the walk.
+func (it *Iterator) moveTo(to []byte) bool {
 	if it.key = AppendKey(it.key[:0], to, 0); it.walk.reverse {
 		return it.it.SeekLT(it.key)
 	}
