@@ -9,6 +9,11 @@
 // cluster and enforces the default limits. It never collects garbage, so every version stays
 // readable. Its data is lost when the test ends.
 //
+// # Time
+//
+// The cluster's clock runs with the system's. [Server.Advance] moves it ahead, so that a test need
+// not wait for a key, a session or the claim on a job to expire.
+//
 // # Injecting faults
 //
 // [Server.Stop], [Server.Leave] and [Server.Restart] stop and start nodes. [Server.Split],

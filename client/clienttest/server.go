@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -15,7 +16,6 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client/internal/model"
 	"github.com/flotilla-kv/flotilla/internal/friend"
-	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
 	"github.com/flotilla-kv/flotilla/proto/framecodec"
@@ -45,6 +45,7 @@ type Server struct {
 
 	listen  func(addr string) (net.Listener, error)
 	running sync.WaitGroup
+	skipped atomic.Int64 // the sum of Advance's durations; changed with mu held
 
 	mu struct {
 		sync.Mutex
@@ -103,7 +104,7 @@ func (internalFuncs) New(
 	s.mu.cluster.KeptAlive = s.keptAliveLocked
 	s.mu.cluster.Oldest = oldestReadable
 	for _, r := range s.mu.cluster.Ranges {
-		r.Clock = present()
+		r.Clock = s.present()
 	}
 	for i := range nodes {
 		n := &node{server: s, id: ids.NodeID(i + 1), streams: make(map[*stream]bool)}
@@ -118,17 +119,6 @@ func (internalFuncs) New(
 
 // oldestReadable is the lowest readable timestamp. It is far below every version.
 const oldestReadable = 1 << 20
-
-// present returns the wall time, which is a lower bound for every range's clock.
-func present() hlc.Timestamp { return hlc.New(time.Now().UnixMilli(), 0) }
-
-// tickLocked advances every range's clock to the wall time. REQUIRES: mu is held.
-func (s *Server) tickLocked() {
-	now := present()
-	for _, r := range s.mu.cluster.Ranges {
-		r.Clock = max(r.Clock, now)
-	}
-}
 
 // Close stops all nodes and waits for their goroutines to exit.
 func (s *Server) Close() {
@@ -288,7 +278,7 @@ func (n *node) start(addr string) error {
 	g.RegisterService(streamService(), n)
 	g.RegisterService(watchService(), n)
 	adminpb.RegisterAdminServer(g, &admin{node: n})
-	adminpb.RegisterClockServer(g, clock{})
+	adminpb.RegisterClockServer(g, clock{server: n.server})
 	n.server.mu.Lock()
 	n.addr, n.grpc, n.leaving = listener.Addr().String(), g, false
 	n.server.electLocked()
@@ -338,7 +328,7 @@ func (a *admin) Status(
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// SetHeader fails only if the call has already ended.
-	_ = grpc.SetHeader(ctx, metadata.Pairs("flotilla-stamp", fmt.Sprint(uint64(present()))))
+	_ = grpc.SetHeader(ctx, metadata.Pairs("flotilla-stamp", fmt.Sprint(uint64(s.present()))))
 	reply := &adminpb.StatusReply{
 		ClusterId: ClusterID, AnsweredBy: uint64(a.node.id), Ready: true,
 		Ranges: uint64(len(s.mu.cluster.Ranges)), ReplicationFactor: 3,
@@ -419,16 +409,4 @@ func (a *admin) TransferLeader(
 		}
 	}
 	return nil, status.Errorf(codes.NotFound, "range %d does not exist", r.GetRangeId())
-}
-
-// clock reports a cluster time that agrees with the system clock.
-type clock struct {
-	adminpb.UnimplementedClockServer
-}
-
-// ShowClock returns the present.
-func (clock) ShowClock(
-	context.Context, *adminpb.ShowClockRequest,
-) (*adminpb.ShowClockReply, error) {
-	return &adminpb.ShowClockReply{Now: uint64(present())}, nil
 }

@@ -25,21 +25,24 @@ func (s *Server) keptAliveLocked(r *kv.Request) {
 		if s.mu.sessions == nil {
 			s.mu.sessions = make(map[uint64]*session)
 		}
-		at = &session{timer: time.AfterFunc(ttl, func() { s.endSession(id) })}
+		at = &session{timer: time.AfterFunc(ttl, func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.endSessionLocked(id)
+		})}
 		s.mu.sessions[id] = at
 	}
-	at.due = time.Now().Add(ttl)
+	at.due = s.Now().Add(ttl)
 }
 
-// endSession ends a session if it has expired, and otherwise rearms its timer.
-func (s *Server) endSession(id uint64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// endSessionLocked ends a session if it has expired, and otherwise rearms its timer. REQUIRES: mu
+// is held.
+func (s *Server) endSessionLocked(id uint64) {
 	at := s.mu.sessions[id]
 	if at == nil {
 		return
 	}
-	if left := time.Until(at.due); left > 0 {
+	if left := at.due.Sub(s.Now()); left > 0 {
 		at.timer.Reset(left)
 		return
 	}
@@ -48,6 +51,7 @@ func (s *Server) endSession(id uint64) {
 		at.timer.Reset(expiryRetry)
 		return
 	}
+	at.timer.Stop()
 	delete(s.mu.sessions, id)
 	s.notifyLocked()
 }
@@ -69,7 +73,7 @@ func (s *Server) resolveAbandoned() {
 		return
 	}
 	s.tickLocked()
-	if s.mu.cluster.ResolveAbandoned(hlc.New(time.Now().Add(-resolveAfter).UnixMilli(), 0)) {
+	if s.mu.cluster.ResolveAbandoned(hlc.New(s.Now().Add(-resolveAfter).UnixMilli(), 0)) {
 		s.mu.resolver.Reset(resolveAfter)
 	} else {
 		s.mu.resolver = nil

@@ -178,7 +178,7 @@ func (n *node) respond(r *kv.Request) (*kv.Response, error) {
 func (st *stream) send(f *kv.Frame) error {
 	s := st.node.server
 	s.mu.Lock()
-	f.Stamp = present()
+	f.Stamp = s.present()
 	for _, r := range s.mu.cluster.Ranges {
 		f.Stamp = max(f.Stamp, r.Clock)
 	}

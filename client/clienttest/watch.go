@@ -73,6 +73,7 @@ func (st *stream) sendChanges(ctx context.Context, watches *model.Watches) {
 	s := st.node.server
 	for ctx.Err() == nil {
 		s.mu.Lock()
+		s.tickLocked()
 		f := kv.Frame{Kind: kv.FrameResponses, Responses: watches.Fill()}
 		changed, leaving := s.mu.changed, st.node.leaving
 		s.mu.Unlock()

@@ -5,28 +5,32 @@ import (
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
 
-// store adds the newest version of a key.
-func (c *Cluster) store(key string, v Version) {
-	c.Keys[key] = append(c.Keys[key], v)
-	if v.Expiry != 0 {
-		c.expiring[key] = struct{}{}
-	}
-}
-
 // expire deletes a range's keys that have expired by its clock, except for locked ones. It runs
 // before each request, so writes and comparisons never find an expired value.
 func (c *Cluster) expire(rg *Range) {
 	at := rg.Clock + 1
-	for k := range c.expiring {
-		switch v, _ := c.at([]byte(k), hlc.MaxTimestamp); {
-		case v.Expiry == 0:
-			delete(c.expiring, k)
-		case kv.Expired(v.Expiry, at) && c.Holder([]byte(k)) == rg && c.locks[k] == nil:
-			rg.Clock = at
-			c.store(k, Version{At: at, Deleted: true})
-			delete(c.expiring, k)
+	var expired []string
+	c.index.expiring.Scan(func(e expiry) bool {
+		due := kv.Expired(e.at, at)
+		if due && c.Holder([]byte(e.key)) == rg && c.locks[e.key] == nil {
+			expired = append(expired, e.key)
 		}
+		return due
+	})
+	for _, k := range expired {
+		rg.Clock = at
+		c.store(k, Version{At: at, Deleted: true})
 	}
+}
+
+// SkipTo moves all clocks forward to a time, and deletes the keys that have expired by then.
+// Watches report the new time without waiting for a poll.
+func (c *Cluster) SkipTo(now hlc.Timestamp) {
+	c.skippedTo = now
+	for _, rg := range c.Ranges {
+		rg.Clock = max(rg.Clock, now)
+	}
+	c.Expire()
 }
 
 // Expire deletes the expired keys of all ranges that have a leader.
@@ -38,5 +42,5 @@ func (c *Cluster) Expire() {
 	}
 }
 
-// MayExpire reports whether any key may have an expiry.
-func (c *Cluster) MayExpire() bool { return len(c.expiring) > 0 }
+// MayExpire reports whether any key has an expiry.
+func (c *Cluster) MayExpire() bool { return c.index.expiring.Len() > 0 }

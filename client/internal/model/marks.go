@@ -22,10 +22,13 @@ func (c *Cluster) refuseLockKeys(ops []kv.Op, out *kv.Response) bool {
 // isFreeLock reports whether a key is the ticket key of a lock that lies below end, and has no
 // holder.
 func (c *Cluster) isFreeLock(key string, end []byte) bool {
-	waiters := &kv.Request{Key: []byte(key + "/"), End: []byte(key + "0")}
-	return kv.IsTicketKey([]byte(key)) && string(waiters.End) <= string(end) &&
-		!slices.ContainsFunc(c.inSpan(waiters), func(k string) bool {
-			_, found := c.at([]byte(k), hlc.MaxTimestamp)
-			return found && kv.IsWaiterKey([]byte(k))
-		})
+	if !kv.IsTicketKey([]byte(key)) || key+"0" > string(end) {
+		return false
+	}
+	for k := range c.keysAt(hlc.MaxTimestamp, []byte(key+"/"), []byte(key+"0"), false) {
+		if _, found := c.at([]byte(k), hlc.MaxTimestamp); found && kv.IsWaiterKey([]byte(k)) {
+			return false
+		}
+	}
+	return true
 }

@@ -62,7 +62,8 @@ type Cluster struct {
 	KeptAlive func(*kv.Request)
 
 	nextRange uint64
-	expiring  map[string]struct{} // includes every key whose newest version has an expiry
+	index     index
+	skippedTo hlc.Timestamp // see SkipTo
 	locks     map[string]*lock
 	outcomes  map[txn]outcome
 	stamps    map[ids.NodeID]hlc.Timestamp // the last of each node
@@ -75,7 +76,7 @@ func New(nodes int) *Cluster {
 		Nodes: nodes, Keys: make(map[string][]Version), PageRows: 100,
 		Applied: make(map[kv.Identity]int), nextRange: 3,
 		locks: make(map[string]*lock), outcomes: make(map[txn]outcome),
-		expiring: make(map[string]struct{}), stamps: make(map[ids.NodeID]hlc.Timestamp),
+		index: newIndex(), stamps: make(map[ids.NodeID]hlc.Timestamp),
 	}
 	d := &metapb.RangeDescriptor{
 		RangeId: 2, Start: []byte{kv.UserPrefix}, End: []byte{kv.EndPrefix}, Generation: 1,
@@ -122,12 +123,9 @@ func (c *Cluster) Split(key []byte) bool {
 	right.RangeId = c.nextRange
 	c.nextRange++
 	r.Desc = left
-	c.Ranges = append(c.Ranges, &Range{
+	c.Ranges = slices.Insert(c.Ranges, slices.Index(c.Ranges, r)+1, &Range{
 		Desc: right, Leader: r.Leader, Clock: r.Clock,
 		servedBy: r.servedBy, servedSince: r.servedSince,
-	})
-	sort.Slice(c.Ranges, func(i, j int) bool {
-		return bytes.Compare(c.Ranges[i].Desc.Start, c.Ranges[j].Desc.Start) < 0
 	})
 	return true
 }
@@ -318,19 +316,21 @@ func (c *Cluster) execute(rg *Range, r *kv.Request, at hlc.Timestamp, out *kv.Re
 // hlc.MaxTimestamp it returns the newest version, which expire has already checked.
 func (c *Cluster) at(key []byte, at hlc.Timestamp) (Version, bool) {
 	all := c.Keys[string(key)]
-	for i := len(all) - 1; i >= 0; i-- {
-		if all[i].At <= at {
-			expired := at != hlc.MaxTimestamp && kv.Expired(all[i].Expiry, at)
-			return all[i], !all[i].Deleted && !expired
-		}
+	n := sort.Search(len(all), func(i int) bool { return all[i].At > at })
+	if n == 0 {
+		return Version{}, false
 	}
-	return Version{}, false
+	v := all[n-1]
+	return v, !v.Deleted && (at == hlc.MaxTimestamp || !kv.Expired(v.Expiry, at))
 }
 
 // done returns the version of key that the write with this ID created, if any.
 func (c *Cluster) done(key []byte, id kv.Identity) (Version, bool) {
-	for _, v := range c.Keys[string(key)] {
-		if v.At > id.Floor && v.Identity == id {
+	for _, v := range slices.Backward(c.Keys[string(key)]) {
+		if v.At <= id.Floor {
+			break
+		}
+		if v.Identity == id {
 			return v, true
 		}
 	}
@@ -468,49 +468,6 @@ func (c *Cluster) atomic(rg *Range, r *kv.Request, out *kv.Response) {
 	c.write(rg, r.Ops, r.Identity, out)
 }
 
-// inSpan returns the keys of a request's span, in order.
-func (c *Cluster) inSpan(r *kv.Request) (keys []string) {
-	for k := range c.Keys {
-		if k >= string(r.Key) && k < string(r.End) {
-			keys = append(keys, k)
-		}
-	}
-	sort.Strings(keys)
-	return keys
-}
-
-func (c *Cluster) scan(r *kv.Request, at hlc.Timestamp, out *kv.Response) {
-	limit := c.PageRows
-	if r.Limit != 0 {
-		limit = min(limit, int(r.Limit))
-	}
-	keys := c.inSpan(r)
-	reverse := r.Flags&kv.FlagReverse != 0
-	if reverse {
-		slices.Reverse(keys)
-	}
-	out.Timestamp = at
-	for _, k := range keys {
-		v, ok := c.at([]byte(k), at)
-		if !ok {
-			continue
-		}
-		if len(out.Rows) == limit {
-			last := out.Rows[len(out.Rows)-1].Key
-			out.More, out.ResumeKey = true, last
-			if !reverse {
-				out.ResumeKey = []byte(k)
-			}
-			return
-		}
-		row := kv.KeyValue{Key: []byte(k), Version: v.At, Expiry: v.Expiry, Marks: v.Marks}
-		if r.Flags&kv.FlagKeysOnly == 0 {
-			row.Value = v.Value
-		}
-		out.Rows = append(out.Rows, row)
-	}
-}
-
 func (c *Cluster) deleteRange(rg *Range, r *kv.Request, out *kv.Response) {
 	if r.Timestamp == 0 {
 		out.Code, out.Message = kv.CodeInternal, "range deletion has no timestamp"
@@ -521,7 +478,7 @@ func (c *Cluster) deleteRange(rg *Range, r *kv.Request, out *kv.Response) {
 		page.End, out.Descriptors = rg.Desc.End, c.descriptors(r.Key, rg.Desc.End)
 		out.More, out.ResumeKey = true, page.End
 	}
-	for _, k := range c.inSpan(&page) {
+	for k := range c.keysAt(0, page.Key, page.End, false) {
 		if int(out.Count) == c.PageRows {
 			out.More, out.ResumeKey = true, []byte(k)
 			break
@@ -540,7 +497,7 @@ func (c *Cluster) deleteRange(rg *Range, r *kv.Request, out *kv.Response) {
 			continue
 		}
 		if found && v.At <= r.Timestamp {
-			c.Keys[k] = append(c.Keys[k], Version{At: at, Deleted: true, Identity: r.Identity})
+			c.store(k, Version{At: at, Deleted: true, Identity: r.Identity})
 			out.Count++
 		}
 	}

@@ -22,7 +22,7 @@ func (c *Cluster) keepAlive(r *kv.Request, out *kv.Response) {
 // them, it does nothing and returns false.
 func (c *Cluster) EndSession(id uint64) bool {
 	ends := make(map[string]bool) // the keys to delete
-	for k := range c.Keys {
+	for k := range c.keysAt(hlc.MaxTimestamp, kv.SessionKey(id), kv.SessionEnd(id), false) {
 		of, attached, ok := kv.CutSessionKey([]byte(k))
 		row, exists := c.at([]byte(k), hlc.MaxTimestamp)
 		if !ok || of != id || !exists {

@@ -251,10 +251,8 @@ func (c *Cluster) unchanged(s kv.Check, since hlc.Timestamp) bool {
 	if all := c.Keys[string(s.Key)]; len(s.End) == 0 {
 		return len(all) == 0 || all[len(all)-1].At <= since
 	}
-	for k, all := range c.Keys {
-		if within(s.Key, s.End, k) && all[len(all)-1].At > since {
-			return false
-		}
+	for range c.changesAfter(since, s.Key, s.End) {
+		return false
 	}
 	return true
 }

@@ -2,7 +2,6 @@ package model
 
 import (
 	"bytes"
-	"cmp"
 	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -61,6 +60,7 @@ func (w *Watches) Fill() (list []kv.Response) {
 	progress := kv.Response{ID: w.highest, Found: true}
 	at := make(map[uint64]hlc.Timestamp)
 	for _, x := range w.list {
+		progress.More = progress.More || x.at < w.cluster.skippedTo
 		r := w.next(x)
 		if r != nil {
 			list = append(list, *r)
@@ -72,7 +72,7 @@ func (w *Watches) Fill() (list []kv.Response) {
 		}
 	}
 	w.list = kept
-	if w.asked {
+	if w.asked || progress.More {
 		w.asked = false
 		for _, x := range w.list {
 			if at[x.id] != progress.Timestamp {
@@ -162,31 +162,16 @@ func (c *Cluster) closed(rg *Range) hlc.Timestamp {
 
 // changes appends a watch's changes up to a timestamp to out, in order.
 func (c *Cluster) changes(x *watch, upto hlc.Timestamp, out *kv.Response) {
-	type change struct {
-		key string
-		Version
-	}
-	var all []change
-	for k, versions := range c.Keys {
-		if k < string(x.start) || k >= string(x.end) {
-			continue
+	for k, v := range c.changesAfter(x.at, x.start, x.end) {
+		if v.At > upto {
+			return
 		}
-		for _, v := range versions {
-			if v.At > x.at && v.At <= upto {
-				all = append(all, change{k, v})
-			}
-		}
-	}
-	slices.SortFunc(all, func(a, b change) int {
-		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.key, b.key))
-	})
-	for i, ch := range all {
-		if ch.Deleted {
-			out.MarkDeleted(i)
+		if v.Deleted {
+			out.MarkDeleted(len(out.Rows))
 		}
 		out.Rows = append(out.Rows, kv.KeyValue{
-			Key: []byte(ch.key), Value: bytes.Clone(ch.Value), Version: ch.At, Expiry: ch.Expiry,
-			Marks: ch.Marks,
+			Key: []byte(k), Value: bytes.Clone(v.Value), Version: v.At, Expiry: v.Expiry,
+			Marks: v.Marks,
 		})
 	}
 }
