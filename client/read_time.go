@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
+	"github.com/flotilla-kv/flotilla/client/plumbing"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -61,6 +63,8 @@ const (
 	// any two nodes' clocks, because the version may come, through another client, from the node
 	// whose clock is furthest ahead.
 	maxLead = 10 * time.Second
+	// presentError is how far the client's estimate of the cluster time may normally lag.
+	presentError = 250 * time.Millisecond
 )
 
 // readTimestamp returns the timestamp and flags for a read. A timestamp of 0 means the present.
@@ -120,7 +124,14 @@ func timestampOf(t time.Time) (hlc.Timestamp, error) {
 func (c *Client) awaitClocks(
 	ctx context.Context, at, now hlc.Timestamp, limit time.Duration,
 ) error {
-	ahead := time.Duration(at.Wall()-now.Wall()) * time.Millisecond
+	if now != 0 && lead(at, now) > presentError {
+		// The nodes that this client has heard from may be behind, or the time may have jumped.
+		if _, _, _, cause := plumbing.CollectClocks(ctx, liveEnv{c}); cause != nil {
+			return cause
+		}
+		now = c.present()
+	}
+	ahead := lead(at, now)
 	if now == 0 || ahead <= 0 {
 		return nil
 	}
@@ -139,6 +150,20 @@ func (c *Client) awaitClocks(
 	}
 }
 
+// awaitVersion returns once a version is at most presentError ahead of the cluster's clocks.
+func (c *Client) awaitVersion(ctx context.Context, v hlc.Timestamp) error {
+	if now := max(c.present(), 1); lead(v, now) > presentError {
+		return c.awaitClocks(ctx, v, now, maxLead)
+	}
+	return nil
+}
+
+// lead returns how far a timestamp is ahead of now.
+func lead(at, now hlc.Timestamp) time.Duration {
+	const most = int64(math.MaxInt64 / time.Millisecond)
+	return time.Duration(min(at.Wall()-now.Wall(), most)) * time.Millisecond
+}
+
 func inFuture(ahead time.Duration) error {
 	return fmt.Errorf("the requested time is %v in the future, according to the cluster's clocks",
 		ahead.Round(time.Millisecond))
@@ -147,7 +172,7 @@ func inFuture(ahead time.Duration) error {
 // readTimeError converts an error from readTimestamp.
 func readTimeError(verb string, key []byte, err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) ||
-		errors.Is(err, ErrClosed) {
+		errors.Is(err, ErrClosed) || errors.Is(err, ErrClusterReplaced) {
 		return &Error{
 			Verb: verb, Key: key, Kind: ErrUnavailable, Detail: causeText(err), Cause: err,
 		}

@@ -48,7 +48,8 @@ func Unordered() WatchOption { return func(w *core.Watch) { w.Unordered = true }
 //
 // The first batch is empty, and confirms that every change after its Version will be delivered. To
 // mirror a span, scan it with [ReportPosition], and watch after that position. While nothing
-// changes, an empty batch with a newer Position arrives every few seconds.
+// changes, an empty batch with a newer Position arrives every few seconds, or on request; see
+// [Progress].
 //
 // A watch survives splits, merges, moves and leader changes. It continues until the caller breaks
 // out of the loop, or ends with an error, for example when ctx ends. [ErrTooOld] means that the
@@ -64,6 +65,12 @@ func (c *Client) Watch(
 			return
 		}
 		defer c.step(func(k *core.Core, now time.Duration) { k.StopWatch(now, w) })
+		progress, err := c.attach(w)
+		if err != nil {
+			yield(Batch{}, err)
+			return
+		}
+		defer progress.detach()
 		for {
 			got, r, cause := c.nextRows(ctx, w, changed)
 			if r != nil {
@@ -73,6 +80,7 @@ func (c *Client) Watch(
 			if !yield(batchOf(c.txns.cluster, got), nil) {
 				return
 			}
+			progress.advance(Version(got.Version))
 		}
 	}
 }

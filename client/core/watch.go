@@ -33,6 +33,8 @@ type Watch struct {
 	// Validate, if set, checks After for the cluster with this ID. The driver calls it, and does
 	// not start the watch after an error.
 	Validate func(cluster uint64) error
+	// Progress is for the driver, which passes on its requests to RequestProgress.
+	Progress any
 	// Unordered delivers changes as they arrive, ordered only per key. A batch's Version is then a
 	// lower bound: everything up to it has been delivered, and possibly some later changes.
 	Unordered bool
@@ -76,6 +78,8 @@ type Watch struct {
 	dirty    bool // the watch must be checked at the end of the step
 
 	reserved, lent int // the last argument of Reserve, and the part of it that was taken
+
+	requested progressRequests // see watch_progress.go
 
 	joinedAt time.Duration // when its segments were last merged
 
@@ -162,6 +166,8 @@ type watching struct {
 	segments map[uint64]*segment // by subscription ID
 	feeds    map[ids.NodeID]*feed
 	dirty    []*Watch
+	// The highest version in a progress request, and the highest that clocks were collected for.
+	requested, collectedFor hlc.Timestamp
 }
 
 // StartWatch starts a watch.

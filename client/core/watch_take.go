@@ -129,11 +129,12 @@ func (c *Core) checkWatches(now time.Duration) {
 		if w.Backup && w.highest > low {
 			c.resolveSoon(now, w)
 		}
-		if w.highest <= low || w.Unordered || !c.canPoll(now) {
+		target := w.pollTarget(low)
+		if target <= low || !c.canPoll(now) {
 			continue
 		}
 		for _, p := range w.segments {
-			if p.at < w.highest && p.id != 0 {
+			if p.at < target && p.id != 0 {
 				c.pollSoon(now, p.feed)
 			}
 		}
@@ -184,9 +185,10 @@ func (w *Watch) established() bool {
 	return true
 }
 
-// due reports whether a batch is ready, either with changes or as a periodic progress report.
+// due reports whether a batch is ready, either with changes or as a progress report.
 func (w *Watch) due(now time.Duration, low hlc.Timestamp) bool {
-	if w.takenAt == 0 || low > w.taken && (w.Backup || now-w.takenAt >= progressEvery) {
+	report := w.Backup || now-w.takenAt >= progressEvery || w.servesRequest(low)
+	if w.takenAt == 0 || low > w.taken && report {
 		return true
 	}
 	return w.next <= low || w.Unordered && w.next != hlc.MaxTimestamp
@@ -241,7 +243,9 @@ func (c *Core) TakeWatch(now time.Duration, w *Watch) (b Batch, ok bool, failure
 	if w.reserved > 0 {
 		w.lent = w.reserved - w.heldBytes()
 	}
-	w.taken, w.takenAt = low, now
+	if w.taken, w.takenAt = low, now; w.requested.highest > low {
+		c.touch(w) // to poll again
+	}
 	c.finish(now)
 	return b, true, nil
 }

@@ -57,6 +57,7 @@ func Watches(t *testing.T, c *client.Client) {
 	}
 	unorderedWatch(ctx, t, c, begin, all)
 	watchTransactions(ctx, t, c)
+	watchProgress(ctx, t, c)
 	watchErrors(ctx, t, c)
 }
 

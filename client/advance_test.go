@@ -1,0 +1,83 @@
+package client_test
+
+import (
+	"errors"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/flotilla-kv/flotilla/client"
+)
+
+// These tests of clienttest.Server.Advance use the fake clock, which shows that nothing waits.
+
+func TestAdvanceExpiresKeysAndSessions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s, ctx := startFake(t, 3), t.Context()
+		s.Split("m")
+		c, version := s.open(t), must[client.Version](t)
+		session := must[*client.Session](t)(c.NewSession(ctx, time.Minute))
+		version(session.Put(ctx, []byte("a"), nil))
+		version(c.PutWith(ctx, []byte("n"), nil, client.TTL(time.Hour)))
+		for _, step := range []struct {
+			d    time.Duration
+			want string
+		}{
+			{time.Minute - time.Millisecond, "an"}, {time.Millisecond, "n"},
+			{59*time.Minute - time.Millisecond, "n"}, {time.Millisecond, ""},
+		} {
+			s.Advance(step.d)
+			got := ""
+			for row, err := range c.Scan(ctx, nil, nil) {
+				if got += string(row.Key); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if got != step.want {
+				t.Errorf("after another %v: keys %q, want %q", step.d, got, step.want)
+			}
+		}
+		if _, err := session.Put(ctx, []byte("b"), nil); !errors.Is(err, client.ErrSessionEnded) {
+			t.Errorf("a write in the session: %v", err)
+		}
+	})
+}
+
+func TestIdleClientsSeeAnAdvance(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s, ctx := startFake(t, 3), t.Context()
+		s.Split("m") // the watch must merge two reports
+		s.Transfer("m", 2)
+		c, watching, key := s.open(t), s.open(t), []byte("a")
+		must[client.Version](t)(c.Put(ctx, key, nil))
+		var watched atomic.Int64
+		defer watchInBackground(t, watching, nil, func(b client.Batch) {
+			watched.Store(b.Version.Time().UnixMilli())
+		})()
+		began := time.Now()
+		for _, d := range []time.Duration{time.Second, 24 * time.Hour} {
+			s.Advance(d)
+			if _, err := c.Get(ctx, key, client.AtTime(s.Now())); err != nil {
+				t.Errorf("a read at the new time: %v", err)
+			}
+			s.Advance(d)
+			err := c.Txn(ctx, func(tx *client.Tx) error {
+				_, err := tx.Get(key)
+				if at := tx.Snapshot().Time(); s.Now().Sub(at) >= d {
+					t.Errorf("a transaction reads at %v, but it is %v", at, s.Now())
+				}
+				return err
+			})
+			time.Sleep(10 * time.Millisecond)
+			if behind := s.Now().UnixMilli() - watched.Load(); err != nil || behind >= d.Milliseconds() {
+				t.Errorf("the watch is %d ms behind: %v", behind, err)
+			}
+		}
+		if waited := time.Since(began); waited >= time.Second {
+			t.Errorf("waited %v for the new time", waited)
+		}
+	})
+}
