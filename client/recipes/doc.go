@@ -3,8 +3,8 @@
 //   - [Mutex] is a fair distributed lock. It is released when its holder dies, and has a fencing
 //     token for rejecting a holder that resumes too late.
 //   - [Election] elects a leader among processes and lets others observe it.
-//   - [Queue] is a FIFO queue that delivers each item once, and stays fast however many items have
-//     passed through it.
+//   - [Queue] is a job queue with claims, delays, retries and dead jobs. A job finishes in the same
+//     transaction as its result, which is therefore stored exactly once.
 //
 // Mutex and Election tie ownership to a [client.Session]. For a counter, use [client.Client.Add].
 package recipes
