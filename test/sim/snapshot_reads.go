@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -53,6 +54,9 @@ func (t *transactor) scan(start, end []byte) {
 	if chance(t.rand, 0.3) {
 		r.Limit = uint32(1 + t.rand.IntN(8))
 	}
+	if chance(t.rand, 0.25) { // at either slash of txnKeys
+		r.Delimiter = &kv.Delimiter{Bytes: []byte("/"), Offset: uint32(1 + 2*t.rand.IntN(2))}
+	}
 	t.background(func(ctx context.Context, env *txnEnv) {
 		for more := true; more; {
 			page, _ := env.Do(ctx, &r)
@@ -67,11 +71,33 @@ func (t *transactor) scan(start, end []byte) {
 			case page.More:
 				to, r.Key = page.ResumeKey, page.ResumeKey
 			}
-			d.reads, d.readAt = append(d.reads, scanned(page.Rows, from, to)...), page.Timestamp
+			d.reads, d.readAt = append(d.reads, t.listed(&r, page.Rows, from, to)...), page.Timestamp
 			more, r.Timestamp, r.Ahead = page.More && r.Limit == 0, page.Timestamp, page.Ahead
 		}
 		t.readEnded(d, nil)
 	})
+}
+
+// listed is scanned without the keys that a delimiter has let a page pass.
+func (t *transactor) listed(r *kv.Request, rows []kv.KeyValue, start, end []byte) []history.Row {
+	var reads []history.Row
+	for _, row := range rows {
+		prefix := r.Delimiter.CommonPrefix(row.Key)
+		switch {
+		case prefix == nil:
+		case bytes.Compare(row.Key, start) < 0 || bytes.Compare(row.Key, end) >= 0:
+			t.s.fail("a scan of client %d has repeated the common prefix %q", t.c.id, prefix)
+		case r.Flags&kv.FlagReverse != 0:
+			reads, end = append(reads, scanned(rows, row.Key, end)...), prefix
+		default:
+			reads = append(reads, scanned(rows, start, append(slices.Clip(row.Key), 0))...)
+			start = kv.PrefixEnd(prefix)
+		}
+		if prefix != nil {
+			t.s.count("common_prefixes")
+		}
+	}
+	return append(reads, scanned(rows, start, end)...)
 }
 
 // getAll reads keys with client.GetAll.
