@@ -123,6 +123,7 @@ type Hold struct {
 	queued    bool    // entered by Acquire, so it has overtaken no other hold
 	waiters   []*wait
 	done      bool
+	unblocked int32    // how many of its first keys and spans did not make it wait
 	inline    [1]*Hold // avoids an allocation for a key with no other hold
 }
 
@@ -238,7 +239,10 @@ func (l *Latches) enter(h *Hold, op Waiter) {
 // returning.
 func (l *Latches) Acquire(h *Hold, op Waiter) {
 	h.queued = true
-	h.each(func(s Span, read bool) { l.queueBehind(h, s, read, math.MaxUint64) })
+	h.each(func(s Span, read bool) {
+		l.queueBehind(h, s, read, math.MaxUint64)
+		h.noteQueued()
+	})
 	l.enter(h, op)
 }
 
@@ -296,6 +300,7 @@ func (l *Latches) Lock(h *Hold, op Waiter) (taken int) {
 				h.waitFor(o)
 			}
 		})
+		h.noteQueued()
 	})
 	l.enter(h, op)
 	return -1
