@@ -124,7 +124,8 @@ type OpResult struct {
 // Batch runs independent operations concurrently, so that they share round trips. The batch is not
 // atomic. Operations on the same key run one after another, in the given order, and all others in
 // no particular order. Result i belongs to ops[i].
-func (c *Client) Batch(ctx context.Context, ops []Op) []OpResult {
+func (c *Client) Batch(ctx context.Context, ops []Op) (results []OpResult) {
+	defer c.observeBatch(&ctx, "Batch", len(ops)).endBatch(&results)
 	return orderedBatch(ctx, liveEnv{c}, ops)
 }
 
@@ -185,7 +186,8 @@ func (o *Op) result(r *kv.Response, cause error) OpResult {
 //
 // If a comparison fails, nothing is written. The error is then a [*ConflictError] with the first
 // key whose comparison failed and that key's current value.
-func (c *Client) Atomic(ctx context.Context, writes []Op) (Version, error) {
+func (c *Client) Atomic(ctx context.Context, writes []Op) (_ Version, err error) {
+	defer c.observeBatch(&ctx, "Atomic", len(writes)).end(&err)
 	const verb = "atomic batch"
 	if len(writes) == 0 {
 		return 0, &Error{Verb: verb, Kind: ErrInvalid, Detail: "the batch is empty"}

@@ -31,7 +31,8 @@ func (c *Client) DeleteRange(ctx context.Context, start, end []byte) (int64, err
 
 // DeletePrefix is [Client.DeleteRange] for the keys that begin with prefix, which must not be
 // empty.
-func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (int64, error) {
+func (c *Client) DeletePrefix(ctx context.Context, prefix []byte) (_ int64, err error) {
+	defer c.observe(&ctx, "DeleteRange", prefix).end(&err)
 	start, end, err := prefixBounds(prefix)
 	if err != nil {
 		return 0, err
@@ -52,6 +53,7 @@ func (c *Client) DeleteRangeSnapshot(
 func (r internalClient) DeleteRange(
 	ctx context.Context, start, end []byte, progress func(keys uint64),
 ) (deleted int64, before Version, err error) {
+	defer r.c.observe(&ctx, "DeleteRange", start).end(&err)
 	const verb = "delete range"
 	if err := checkBounds(start, end); err != nil {
 		return 0, 0, err
@@ -107,10 +109,16 @@ func prefixBounds(prefix []byte) (start, end []byte, err error) {
 // it stops and fails the transaction with [ErrTooLarge]. After any error, the transaction cannot
 // commit.
 func (tx *Tx) DeleteRange(start, end []byte) (deleted int, err error) {
+	r := tx.reader()
+	defer r.observe("Tx.DeleteRange", start, 0).end(&err)
+	return tx.deleteRange(r, start, end)
+}
+
+func (tx *Tx) deleteRange(r Reader, start, end []byte) (deleted int, err error) {
 	if err := checkBounds(start, end); err != nil {
 		return 0, tx.abort(err)
 	}
-	for row, err := range tx.Scan(start, end, KeysOnly()) {
+	for row, err := range r.Scan(start, end, KeysOnly()) {
 		if err != nil {
 			return 0, tx.abort(err)
 		}
@@ -125,11 +133,13 @@ func (tx *Tx) DeleteRange(start, end []byte) (deleted int, err error) {
 
 // DeletePrefix is [Tx.DeleteRange] for the keys that begin with prefix, which must not be empty.
 func (tx *Tx) DeletePrefix(prefix []byte) (deleted int, err error) {
+	r := tx.reader()
+	defer r.observe("Tx.DeleteRange", prefix, 0).end(&err)
 	start, end, err := prefixBounds(prefix)
 	if err != nil {
 		return 0, tx.abort(err)
 	}
-	return tx.DeleteRange(start, end)
+	return tx.deleteRange(r, start, end)
 }
 
 // abort keeps the transaction from committing, and returns err.

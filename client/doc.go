@@ -25,6 +25,7 @@
 //   - Historical and follower reads: [AtVersion], [AtTime] and [Stale].
 //   - Change notifications: [Client.Watch].
 //   - Keys that disappear with their owner: [Client.NewSession].
+//   - Traces and metrics of all these: [WithObserver].
 //
 // # Guarantees
 //

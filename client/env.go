@@ -20,9 +20,10 @@ func (e liveEnv) DoAll(ctx context.Context, requests []kv.Request) ([]kv.Respons
 	calls, responses := make([]*core.Call, len(requests)), make([]kv.Response, len(requests))
 	left := len(requests) // guarded by the client's mutex, which is held when Done runs
 	done := make(chan struct{}, oneResponse)
+	trace := e.c.traceOf(ctx)
 	for i := range requests {
 		calls[i] = e.c.calls.Get().(*core.Call)
-		calls[i].Request = requests[i]
+		calls[i].Request, calls[i].Trace = requests[i], trace
 		calls[i].Done = func(r *kv.Response) {
 			responses[i] = *r
 			if left--; left == 0 {
@@ -126,11 +127,13 @@ func (e liveEnv) Commit(ctx context.Context, t *core.Commit) (kv.Response, error
 		r = *from
 		done <- struct{}{}
 	}
+	t.Trace = e.c.traceOf(ctx)
 	err := e.c.start(ctx, func(k *core.Core, now time.Duration) { k.Commit(now, t) })
 	if err != nil {
 		return nothingSent(), err
 	}
 	cause := e.await(ctx, done, func(k *core.Core, now time.Duration) { k.CancelCommit(now, t) })
+	e.c.observationOf(ctx).noteCommit(t, &r)
 	if r.Code != kv.CodeUnavailable && r.Code != kv.CodeUnknownOutcome {
 		cause = nil
 	}
@@ -172,6 +175,9 @@ func (e liveEnv) GCWindow() time.Duration {
 func (e liveEnv) Now() time.Duration { return e.c.now() }
 
 func (e liveEnv) Sleep(ctx context.Context, d time.Duration) error {
+	if o := e.c.observationOf(ctx); o != nil {
+		defer o.noteBackoff(e.Now())
+	}
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {

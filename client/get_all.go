@@ -15,7 +15,8 @@ import (
 // Nothing can delay an expiry. After two such attempts, the call therefore orders the expiries that
 // overlap it by its timestamp alone, and another client may see them in a different order. So do
 // scans and read-only transactions.
-func (c *Client) GetAll(ctx context.Context, keys ...[]byte) ([]Result, error) {
+func (c *Client) GetAll(ctx context.Context, keys ...[]byte) (_ []Result, err error) {
+	defer c.observeBatch(&ctx, "GetAll", len(keys)).end(&err)
 	return c.txns.GetAll(ctx, keys...)
 }
 

@@ -54,7 +54,8 @@ type Chosen struct {
 }
 
 // Run executes the transaction. It returns the same errors as [Client.Txn].
-func (b *Choice) Run(ctx context.Context) (Chosen, error) {
+func (b *Choice) Run(ctx context.Context) (_ Chosen, err error) {
+	defer b.c.observeBatch(&ctx, "If", len(b.when)+len(b.yes)+len(b.no)).end(&err)
 	for _, ops := range [][]Op{b.yes, b.no} {
 		for i := range ops {
 			if o := &ops[i]; !o.reads() && o.op.Expect != kv.ExpectNothing {
@@ -77,7 +78,7 @@ func (b *Choice) Run(ctx context.Context) (Chosen, error) {
 	}
 	var out Chosen
 	var last *Tx
-	err := b.c.Txn(ctx, func(tx *Tx) (err error) {
+	err = b.c.Txn(ctx, func(tx *Tx) (err error) {
 		last = tx
 		out, err = b.run(tx)
 		return err

@@ -111,7 +111,8 @@ func (tx *Tx) unmarkDetached() error {
 
 // unmark rewrites a key if it has the mark of a session, and is attached to this one.
 func (tx *Tx) unmark(id SessionID, key []byte) error {
-	for row, err := range tx.Scan(key, append(slices.Clip(key), 0)) {
+	reader := Reader{tx: tx, checked: true, call: tx.observed} // part of the commit
+	for row, err := range reader.Scan(key, append(slices.Clip(key), 0)) {
 		if err != nil || !row.Attached {
 			return err
 		}

@@ -33,7 +33,11 @@ func (c *Client) WatchKey(
 	ctx context.Context, key []byte, opts ...WatchOption,
 ) iter.Seq2[Batch, error] {
 	if _, err := internalKey("watch", key); err != nil {
-		return func(yield func(Batch, error) bool) { yield(Batch{}, err) }
+		return func(yield func(Batch, error) bool) {
+			ctx, err := ctx, err
+			defer c.observe(&ctx, "Watch", key).end(&err)
+			yield(Batch{}, err)
+		}
 	}
 	end := append(bytes.Clone(key), 0)
 	return c.Watch(ctx, end[:len(key)], end, opts...)

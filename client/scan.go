@@ -106,6 +106,10 @@ func (c *Client) Scan(
 	ctx context.Context, start, end []byte, opts ...ScanOption,
 ) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
+		ctx := ctx // each loop is a new call
+		observed := c.observe(&ctx, "Scan", start)
+		defer observed.end(nil)
+		yield = observeLoop(observed, yield)
 		lo, hi, err := internalSpan("scan", start, end)
 		if err != nil {
 			yield(KeyValue{}, err)

@@ -90,7 +90,8 @@ func WithSessionName(name string) SessionOption {
 // survive.
 func (c *Client) NewSession(
 	ctx context.Context, ttl time.Duration, opts ...SessionOption,
-) (*Session, error) {
+) (_ *Session, err error) {
+	defer c.observe(&ctx, "NewSession", nil).end(&err)
 	row := &metapb.Session{Process: describeProcess()}
 	for _, o := range opts {
 		o(row)
@@ -290,7 +291,8 @@ func (s *Session) End(ctx context.Context) error {
 // version that it is known not to have any more.
 func (s internalSession) EndAndReport(
 	ctx context.Context, gone func() map[string]uint64,
-) (plumbing.EndedSession, error) {
+) (_ plumbing.EndedSession, err error) {
+	defer s.c.observe(&ctx, "Session.End", nil).end(&err)
 	s.stop()
 	s.stopped(endedHere())
 	ended, err := s.c.txns.endSession(ctx, s.id, gone)
@@ -301,9 +303,10 @@ func (s internalSession) EndAndReport(
 }
 
 // Put writes a value and attaches the key to the session; see [Tx.PutDuring].
-func (s *Session) Put(ctx context.Context, key, value []byte) (Version, error) {
+func (s *Session) Put(ctx context.Context, key, value []byte) (_ Version, err error) {
+	defer s.c.observe(&ctx, "Session.Put", key).end(&err)
 	var last *Tx
-	err := s.c.Txn(ctx, func(tx *Tx) error {
+	err = s.c.Txn(ctx, func(tx *Tx) error {
 		last = tx
 		return tx.PutDuring(s, key, value)
 	})
@@ -337,7 +340,9 @@ func (a attachments) apply() {
 // PutDuring is like [Tx.Put], and also attaches the key to a session. The key is deleted when the
 // session ends, unless it has been overwritten by then. If the session has already ended, the error
 // is [ErrSessionEnded].
-func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
+func (tx *Tx) PutDuring(s *Session, key, value []byte) (err error) {
+	reader := tx.reader()
+	defer reader.observe("Tx.PutDuring", key, 0).end(&err)
 	const verb = "put"
 	k, err := internalKey(verb, key)
 	if err == nil {
@@ -350,7 +355,7 @@ func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if err := tx.requireSession(s); err != nil {
+	if err := tx.requireSession(reader, s); err != nil {
 		return err
 	}
 	if err := tx.claim(s, key); err != nil {
@@ -363,7 +368,7 @@ func (tx *Tx) PutDuring(s *Session, key, value []byte) error {
 }
 
 // requireSession makes the transaction commit only while a session exists.
-func (tx *Tx) requireSession(s *Session) (err error) {
+func (tx *Tx) requireSession(r Reader, s *Session) (err error) {
 	tx.mu.Lock()
 	at := tx.sessionsSeen[s.id]
 	if at != 0 {
@@ -371,8 +376,8 @@ func (tx *Tx) requireSession(s *Session) (err error) {
 	}
 	tx.mu.Unlock()
 	if at != 0 {
-		_, err = Reader{tx, true}.record(s.key(), &txRead{})
-	} else if _, err = (Reader{tx, true}).get(nil, s.key()); isNotFound(err) {
+		_, err = r.record(s.key(), &txRead{})
+	} else if _, err = r.get(nil, s.key()); isNotFound(err) {
 		return &Error{Verb: sessionVerb, Kind: ErrSessionEnded, Detail: "cannot attach the key"}
 	}
 	return err
@@ -405,7 +410,7 @@ func (s internalSession) Prefetch(tx *Tx) {
 func (s internalSession) AssumeAbsent(tx *Tx, key []byte, snapshot Version) {
 	tx.fix(hlc.Timestamp(snapshot))
 	absent := &txRead{err: &Error{Verb: "get", Key: bytes.Clone(key), Kind: ErrNotFound}}
-	_, _ = Reader{tx, true}.record(kv.UserKey(nil, key), absent)
+	_, _ = tx.reader().record(kv.UserKey(nil, key), absent)
 	if tx.c.isCollectable(s.created) {
 		s.Prefetch(tx) // the commit could not validate the row from its creation
 	} else {

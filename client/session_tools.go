@@ -21,13 +21,13 @@ func (internalFuncs) PutAttached(tx *Tx, id SessionID, key, value []byte, versio
 	tx.Put(key, value)
 	k := kv.UserKey(nil, key)
 	row := kv.AttachedKey(uint64(id), k)
-	attached, err := Reader{tx, true}.get(nil, row)
+	attached, err := tx.reader().get(nil, row)
 	if isNotFound(err) || err == nil && attached.Version != version {
 		return nil
 	} else if err != nil {
 		return err
 	}
-	if _, err := (Reader{tx, true}).get(nil, kv.SessionKey(uint64(id))); isNotFound(err) {
+	if _, err := tx.reader().get(nil, kv.SessionKey(uint64(id))); isNotFound(err) {
 		return &Error{Verb: "put", Key: key, Kind: ErrConflict, Detail: "the key's session has ended"}
 	} else if err != nil {
 		return err

@@ -68,7 +68,8 @@ func KeepTTL() CompareOption { return func(o *kv.Op) { o.Lifetime = kv.Keep } }
 // the condition fails, the error is a [*ConflictError].
 func (c *Client) PutWith(
 	ctx context.Context, key, value []byte, opts ...CompareOption,
-) (Version, error) {
+) (_ Version, err error) {
+	defer c.observe(&ctx, "Put", key).end(&err)
 	op := PutOp(key, value, opts...)
 	request, err := op.request()
 	if err != nil {
@@ -110,9 +111,12 @@ func (tx *Tx) lifetimeOf(verb string, key []byte, opts []CompareOption) (kv.Life
 //
 // SetTTL writes the current value again in a transaction, so watchers see a put, and a key that was
 // attached to a session is detached.
-func (c *Client) SetTTL(ctx context.Context, key []byte, opts ...CompareOption) (Version, error) {
+func (c *Client) SetTTL(
+	ctx context.Context, key []byte, opts ...CompareOption,
+) (_ Version, err error) {
+	defer c.observe(&ctx, "SetTTL", key).end(&err)
 	var last *Tx
-	err := c.Txn(ctx, func(tx *Tx) error {
+	err = c.Txn(ctx, func(tx *Tx) error {
 		last = tx
 		return tx.SetTTL(key, opts...)
 	})
@@ -123,11 +127,13 @@ func (c *Client) SetTTL(ctx context.Context, key []byte, opts ...CompareOption) 
 }
 
 // SetTTL is like [Client.SetTTL]. It reads the key.
-func (tx *Tx) SetTTL(key []byte, opts ...CompareOption) error {
+func (tx *Tx) SetTTL(key []byte, opts ...CompareOption) (err error) {
+	reader := tx.reader()
+	defer reader.observe("Tx.SetTTL", key, 0).end(&err)
 	if _, err := lifetimeOf("set TTL", key, opts); err != nil {
 		return err
 	}
-	r, err := tx.Get(key)
+	r, err := reader.Get(key)
 	if err == nil {
 		tx.PutWith(key, r.Value, opts...)
 	}

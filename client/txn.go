@@ -63,7 +63,9 @@ const (
 // Before it retries, a transaction reserves the contended keys, and others wait for it for at most
 // 5 s. If f repeatedly takes longer than that and conflicts, or repeatedly outlasts the nodes'
 // --gc-window, Txn fails with [ErrUnavailable].
-func (c *Client) Txn(ctx context.Context, f func(tx *Tx) error) error {
+func (c *Client) Txn(ctx context.Context, f func(tx *Tx) error) (err error) {
+	defer c.observe(&ctx, "Txn", nil).end(&err)
+	err = errAborted
 	return c.txns.Txn(ctx, f)
 }
 
@@ -75,6 +77,7 @@ type txnRunner struct {
 	cluster  uint64 // the cluster's ID, for positions
 	// firstPage, if set, adapts the size of a scan's first page; see firstPageBytes.
 	firstPage *atomic.Int32
+	client    *Client // only to observe calls; nil in a node or the simulator
 }
 
 // Txn implements Client.Txn. The two-phase commit itself is in client/core/txn.go.
@@ -104,6 +107,7 @@ func (c *txnRunner) try(
 func (c *txnRunner) newTx(ctx context.Context, retry *retryState) *Tx {
 	tx := &Tx{c: c, ctx: ctx, began: c.env.Now(), reads: make(map[string]*txRead)}
 	tx.reserved, tx.view, tx.snapshot = len(retry.reserved) > 0, retry.certify, retry.snapshot
+	tx.observed = c.client.observationOf(ctx).beginRun()
 	return tx
 }
 
@@ -181,6 +185,8 @@ type Tx struct {
 	borrows  bool // the values that are put never change, so they need no copy
 	readOnly bool // see ReadOnly
 	view     bool // the runner's env collects the clocks before the first read
+
+	observed *observation // the transaction's, if the calls of this Tx are reported
 
 	first      signal.Mutex // held by the read that chooses the snapshot
 	sequenceMu signal.Mutex // held during a read-modify-write of a counter

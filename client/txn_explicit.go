@@ -19,7 +19,9 @@ import (
 // then, later reads of it fail with [ErrUnavailable] if it has newer writes to their keys.
 //
 // Once the snapshot is older than the nodes' --gc-window, reads may fail with [ErrTooOld].
-func (c *Client) View(ctx context.Context, f func(r Reader) error) error {
+func (c *Client) View(ctx context.Context, f func(r Reader) error) (err error) {
+	defer c.observe(&ctx, "View", nil).end(&err)
+	err = errAborted
 	return c.txns.View(ctx, f)
 }
 
@@ -34,6 +36,7 @@ func (c *txnRunner) View(ctx context.Context, f func(r Reader) error) error {
 type Transaction struct {
 	*Tx
 	done atomic.Bool
+	call *observation
 }
 
 // Begin starts a transaction for callers that cannot give [Client.Txn] a function to run again. ctx
@@ -45,7 +48,12 @@ type Transaction struct {
 // Prefer Txn, whose retries take turns.
 //
 // Nodes keep no state for a transaction before its commit, so a forgotten one holds nothing.
-func (c *Client) Begin(ctx context.Context) *Transaction { return c.txns.Begin(ctx) }
+func (c *Client) Begin(ctx context.Context) *Transaction {
+	o := c.observe(&ctx, "Begin", nil)
+	t := c.txns.Begin(ctx)
+	t.call = o
+	return t
+}
 
 // Begin implements Client.Begin.
 func (c *txnRunner) Begin(ctx context.Context) *Transaction {
@@ -57,10 +65,11 @@ func (c *txnRunner) Begin(ctx context.Context) *Transaction {
 
 // Commit ends the transaction, and applies its writes. It returns the errors of [Client.Txn], and
 // [ErrConflict] where Txn would retry: nothing was written, and a new transaction may succeed.
-func (t *Transaction) Commit() error {
+func (t *Transaction) Commit() (err error) {
 	if t.done.Swap(true) {
 		return errTxEnded()
 	}
+	defer t.call.end(&err)
 	defer t.releaseClaims()
 	retry := retryState{c: t.c}
 	defer retry.release()
@@ -84,5 +93,6 @@ func (t *Transaction) Rollback() {
 	if !t.done.Swap(true) {
 		t.end(errors.New("rolled back"))
 		t.releaseClaims()
+		t.call.end(&errAborted)
 	}
 }

@@ -13,6 +13,10 @@ import (
 func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, error] {
 	tx := r.tx
 	return func(yield func(KeyValue, error) bool) {
+		r := r // each loop is a new call
+		observed := r.observe("Tx.Scan", start, 0)
+		defer observed.end(nil)
+		yield = observeLoop(observed, yield)
 		lo, hi, err := internalSpan("scan", start, end)
 		if err != nil {
 			yield(KeyValue{}, err)
@@ -259,7 +263,7 @@ func (m *mergedScan) page(rd Reader, s *scan) (kv.Response, error) {
 		s.ahead.Unchecked = s.limit > 0 || !rd.checked || tx.view || writes
 		tx.mu.Unlock()
 	}
-	r, cause := s.page(tx.ctx, tx.c.env)
+	r, cause := s.page(rd.context(), tx.c.env)
 	if at == 0 && r.Code == kv.CodeOK {
 		tx.adopt(r.Timestamp, s.request(), &r)
 		r.Quiet = r.Quiet || r.Exactness() != 0

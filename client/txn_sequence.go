@@ -19,6 +19,8 @@ import (
 // reservation. If Sequence would have to wait, it reads and writes the counter as part of the
 // transaction.
 func (tx *Tx) Sequence(key []byte, n int64) (last int64, err error) {
+	reader := tx.reader()
+	defer reader.observe("Tx.Sequence", key, 0).end(&err)
 	const verb = "sequence"
 	k, err := internalKey(verb, key)
 	if err != nil {
@@ -29,7 +31,7 @@ func (tx *Tx) Sequence(key []byte, n int64) (last int64, err error) {
 			Detail: fmt.Sprintf("requested %d numbers: the count must be at least 1", n)}
 	}
 	if tx.touched(k) {
-		return tx.sequenceInTx(key, n)
+		return tx.sequenceInTx(reader, key, n)
 	}
 	request := &kv.Request{Verb: kv.VerbAdd, Key: k, Value: strconv.AppendInt(nil, n, 10)}
 	spareLock(request)
@@ -38,12 +40,12 @@ func (tx *Tx) Sequence(key []byte, n int64) (last int64, err error) {
 		// no reservation, so that the node rejects the request instead of queueing it.
 		request.Ticket = tx.c.ticket()
 	}
-	r, cause := tx.c.env.Do(tx.ctx, request)
+	r, cause := tx.c.env.Do(reader.context(), request)
 	switch r.Code {
 	case kv.CodeOK:
 		return strconv.ParseInt(string(r.Value), 10, 64)
 	case kv.CodeLocked, kv.CodeUnknownOutcome: // at worst, some numbers are skipped
-		return tx.sequenceInTx(key, n)
+		return tx.sequenceInTx(reader, key, n)
 	}
 	return 0, failure(verb, key, &r, cause)
 }
@@ -61,10 +63,10 @@ func (tx *Tx) touched(k []byte) bool {
 	})
 }
 
-func (tx *Tx) sequenceInTx(key []byte, n int64) (int64, error) {
+func (tx *Tx) sequenceInTx(reader Reader, key []byte, n int64) (int64, error) {
 	tx.sequenceMu.Lock()
 	defer tx.sequenceMu.Unlock()
-	r, err := tx.Get(key)
+	r, err := reader.Get(key)
 	if errors.Is(err, ErrNotFound) {
 		r.Value = []byte("0")
 	} else if err != nil {

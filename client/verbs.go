@@ -59,7 +59,8 @@ func fits(verb string, key []byte, r *kv.Request) error {
 
 // Get returns a key's value. If the key does not exist, the error is [ErrNotFound]. The read is
 // linearizable unless an option selects an older snapshot.
-func (c *Client) Get(ctx context.Context, key []byte, opts ...GetOption) (Result, error) {
+func (c *Client) Get(ctx context.Context, key []byte, opts ...GetOption) (_ Result, err error) {
+	defer c.observe(&ctx, "Get", key).end(&err)
 	k, err := internalKey("get", key)
 	if err != nil {
 		return Result{}, err
@@ -93,14 +94,16 @@ func resultOf(r *kv.Response) Result {
 
 // Put writes a value and returns its version. The value never expires, even if the previous one had
 // a [TTL]; see [Client.PutWith].
-func (c *Client) Put(ctx context.Context, key, value []byte) (Version, error) {
+func (c *Client) Put(ctx context.Context, key, value []byte) (_ Version, err error) {
+	defer c.observe(&ctx, "Put", key).end(&err)
 	request := &kv.Request{Verb: kv.VerbPut, Flags: kv.FlagBlind, Value: bytes.Clone(value)}
 	return c.write(ctx, "put", key, request)
 }
 
 // Delete deletes a key and returns the version of the deletion. Deleting a key that does not exist
 // is not an error.
-func (c *Client) Delete(ctx context.Context, key []byte) (Version, error) {
+func (c *Client) Delete(ctx context.Context, key []byte) (_ Version, err error) {
+	defer c.observe(&ctx, "Delete", key).end(&err)
 	return c.write(ctx, "delete", key, &kv.Request{Verb: kv.VerbDelete})
 }
 
@@ -112,7 +115,8 @@ func (c *Client) Delete(ctx context.Context, key []byte) (Version, error) {
 // If the comparison fails, the error is a [*ConflictError] with the current value and version.
 func (c *Client) CompareAndSwap(
 	ctx context.Context, key, expected, value []byte, opts ...CompareOption,
-) (Version, error) {
+) (_ Version, err error) {
+	defer c.observe(&ctx, "CompareAndSwap", key).end(&err)
 	write := newOp(kv.Op{Key: key, Expect: kv.ExpectValue, Expected: expected, Value: value}, opts)
 	if err := write.check("cas"); err != nil {
 		return 0, err
@@ -141,7 +145,8 @@ func (c *Client) Add(ctx context.Context, key []byte, delta int64) (int64, error
 //	n, err := c.AddWith(ctx, key, 1, client.TTL(time.Minute))
 func (c *Client) AddWith(
 	ctx context.Context, key []byte, delta int64, opts ...CompareOption,
-) (int64, error) {
+) (_ int64, err error) {
+	defer c.observe(&ctx, "Add", key).end(&err)
 	const verb = "add"
 	lifetime, err := lifetimeOf(verb, key, opts)
 	if err != nil {

@@ -59,6 +59,10 @@ func (c *Client) Watch(
 	ctx context.Context, start, end []byte, opts ...WatchOption,
 ) iter.Seq2[Batch, error] {
 	return func(yield func(Batch, error) bool) {
+		ctx := ctx // each loop is a new call
+		observed := c.observe(&ctx, "Watch", start)
+		defer observed.end(nil)
+		yield = observeLoop(observed, yield)
 		w, changed, err := c.startWatch(ctx, start, end, opts)
 		if err != nil {
 			yield(Batch{}, err)
@@ -100,6 +104,7 @@ func (c *Client) startWatch(
 		default:
 		}
 	}}
+	w.Trace = c.traceOf(ctx)
 	for _, o := range opts {
 		o(w)
 	}

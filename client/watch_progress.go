@@ -44,7 +44,8 @@ func WithProgress(p *Progress) WatchOption { return func(w *core.Watch) { w.Prog
 // Request makes the watch yield a batch whose Version is at least v as soon as it has all changes
 // up to v, unless it has yielded one already. Request does not wait for that batch, so the watch's
 // own loop may call it. It fails with [ErrInvalid] if v is in the future.
-func (p *Progress) Request(ctx context.Context, v Version) error {
+func (p *Progress) Request(ctx context.Context, v Version) (err error) {
+	defer p.c.observe(&ctx, "Progress.Request", nil).end(&err)
 	if err := p.c.awaitVersion(ctx, hlcOf(v)); err != nil {
 		return readTimeError("request progress", nil, err)
 	}
@@ -66,7 +67,8 @@ func (p *Progress) requestLocked(v Version) {
 // Wait is like [Progress.Request], and returns once the body of the watch's loop has finished with
 // that batch. The body must therefore not call it. While no watch is running, Wait waits for the
 // next one, until ctx ends. Even for version 0, it waits for the watch's first batch.
-func (p *Progress) Wait(ctx context.Context, v Version) error {
+func (p *Progress) Wait(ctx context.Context, v Version) (err error) {
+	defer p.c.observe(&ctx, "Progress.Wait", nil).end(&err)
 	if err := p.Request(ctx, v); err != nil {
 		return err
 	}
@@ -162,7 +164,8 @@ func (p *Progress) detach() {
 // [Progress]. An empty start or end leaves that side unbounded.
 //
 // It costs one request, and one round trip between the nodes, for any number of keys and ranges.
-func (c *Client) CurrentVersion(ctx context.Context, start, end []byte) (Version, error) {
+func (c *Client) CurrentVersion(ctx context.Context, start, end []byte) (_ Version, err error) {
+	defer c.observe(&ctx, "CurrentVersion", start).end(&err)
 	const verb = "current version"
 	lo, hi, err := internalSpan(verb, start, end)
 	if err != nil {

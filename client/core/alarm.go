@@ -89,6 +89,7 @@ func (t *timers) disarm(a *alarm) {
 // setTimer arms a subrequest's timer for due or the call's deadline, whichever is earlier. A due
 // time of 0 means the deadline.
 func (c *Core) setTimer(l *subrequest, due time.Duration) {
+	c.traceState(l)
 	if d := l.op.call.Deadline; d != 0 && (due == 0 || d < due) {
 		due = d
 	}

@@ -39,6 +39,8 @@ type Call struct {
 	// Deleted, if set, receives the running count after each step of a range deletion. It must not
 	// block or call the core.
 	Deleted func(keys uint64)
+	// Trace, if set, records the requests and waits of the call and of its parts.
+	Trace *Trace
 
 	op operation // private to the core
 	// spanEnd, if set, is the end of a span whose ranges are all needed soon. Lookups then fetch as

@@ -118,7 +118,7 @@ func (op *operation) reportProgress() {
 // overwritten since the deletion's timestamp does not fail the transaction.
 func (c *Core) listBatch(now time.Duration, op *operation, ranges int, until []byte) {
 	d := op.deletion
-	d.listing = &Call{Deadline: op.call.Deadline, Request: kv.Request{
+	d.listing = &Call{Deadline: op.call.Deadline, Trace: op.call.Trace, Request: kv.Request{
 		Verb: kv.VerbScan, Flags: kv.FlagKeysOnly, Key: op.start, End: until,
 		Timestamp: max(op.fixed, c.stamp), Limit: maxBatchKeys,
 		Ahead: kv.ReadAhead{Ranges: uint8(ranges - 1)}.WithBytes(2 * maxBatchKeys * rowBytes),
@@ -148,6 +148,7 @@ func (c *Core) checkPermission(now time.Duration, op *operation) {
 	d.checking = &Call{Deadline: op.call.Deadline, checkOnly: true, Request: kv.Request{
 		Verb: kv.VerbDeleteRange, Key: op.start, End: op.end, Timestamp: 1,
 	}}
+	d.checking.Trace = op.call.Trace
 	d.checking.Done = func(r *kv.Response) {
 		d.checking, d.permitted = nil, r.Code == kv.CodeOK
 		if d.listed != nil && !op.ended {
@@ -181,7 +182,7 @@ func (c *Core) batchListed(op *operation, r *kv.Response, until []byte) {
 
 // commitBatch deletes the listed keys, and then sends the pages up to until.
 func (c *Core) commitBatch(op *operation, listed *kv.Response, until []byte) {
-	t := &Commit{Since: listed.Timestamp, Deadline: op.call.Deadline}
+	t := &Commit{Since: listed.Timestamp, Deadline: op.call.Deadline, Trace: op.call.Trace}
 	for _, row := range listed.Rows {
 		if row.Version <= op.fixed && !row.Marks.OfLock() {
 			t.Writes = append(t.Writes, kv.Op{

@@ -27,7 +27,7 @@
 //
 // Transactions commit with two-phase commit (txn.go), and nodes use the same code to resolve
 // abandoned ones (txn_resolve.go). Follower reads are routed in follower_read.go, and client-side
-// backpressure is in window.go.
+// backpressure is in window.go. trace.go records what a call sends and waits for.
 //
 // # Invariants
 //

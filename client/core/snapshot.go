@@ -284,7 +284,11 @@ func (s *snapshot) retry() {
 		return
 	}
 	c.nextOrder++
-	s.backoff.order, s.backoff.run = c.nextOrder, func(time.Duration) { s.prepare() }
+	since := c.now
+	s.backoff.order, s.backoff.run = c.nextOrder, func(now time.Duration) {
+		s.op.call.Trace.AddWait(WaitBackoff, since, now)
+		s.prepare()
+	}
 	pause := min(minRoundBackoff<<min(s.failures-3, 16), maxRoundBackoff)
 	c.timers.arm(&s.backoff, c.now+c.jitter(pause))
 }

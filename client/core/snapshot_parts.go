@@ -36,7 +36,7 @@ func (s *snapshot) newPart(r kv.Request) (call *Call) {
 	} else {
 		call = new(Call)
 	}
-	call.Request, call.part = r, true
+	call.Request, call.part, call.Trace = r, true, s.op.call.Trace
 	call.Request.Epoch = s.req.Epoch
 	call.Request.SetUser(string(s.req.User()))
 	return call
@@ -69,6 +69,7 @@ func (s *snapshot) refresh(reads []kv.Check) {
 			s.partEnded()
 		}
 	}}
+	s.commit.Trace = s.op.call.Trace
 	s.core.nested = true
 	s.core.Commit(s.core.now, s.commit)
 	s.core.nested = false

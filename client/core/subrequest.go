@@ -26,6 +26,7 @@ const (
 // subrequest is a request to one range, together with its attempts.
 type subrequest struct {
 	alarm
+	traced
 	op    *operation
 	req   kv.Request // as last sent
 	state subState
@@ -155,6 +156,7 @@ func (c *Core) forget(l *subrequest, id uint64) {
 
 // drop removes a subrequest from all queues and timers. Further responses to it are ignored.
 func (c *Core) drop(l *subrequest) {
+	c.traceIdle(l)
 	for i := range l.attempts {
 		a := &l.attempts[i]
 		delete(c.attempts, a.id)
@@ -307,6 +309,7 @@ func (c *Core) send(now time.Duration, l *subrequest, n ids.NodeID, ping bool) {
 		return
 	}
 	l.req.ID, l.sent = c.nextID, true
+	l.traceSend()
 	l.req.Epoch = cmp.Or(l.req.Epoch, c.epoch)
 	if l.req.Stamps != nil && l.req.Timestamp != 0 {
 		c.addStamp(l, n)
@@ -413,8 +416,10 @@ func (c *Core) timeUp(now time.Duration, l *subrequest) {
 			return
 		}
 		if last := l.op.call.LastRetry; last != 0 && now > last && !l.inDoubt() {
+			wait := l.wait
 			c.drop(l) // the call only waits for its end
 			c.setTimer(l, 0)
+			l.wait = wait
 			return
 		}
 		c.dispatch(now, l)

@@ -69,6 +69,8 @@ type Watch struct {
 	MaxBytes int
 	// Changed is called when TakeWatch has a result. It must not block or call the core.
 	Changed func()
+	// Trace, if set, records the searches for the leaders.
+	Trace *Trace
 
 	segments []*segment    // sorted by key; together they cover the span
 	taken    hlc.Timestamp // TakeWatch has returned all changes at or below this version
@@ -312,7 +314,7 @@ func (c *Core) findLeader(now time.Duration, p *segment) {
 		}
 		c.finish(c.now)
 	}
-	p.call, call.forWatch = call, true
+	p.call, call.forWatch, call.Trace = call, true, p.watch.Trace
 	c.begin(now, call)
 }
 
