@@ -1,14 +1,15 @@
-// Command scheduler runs periodic jobs exactly once per period, even though schedulers crash.
+// Command scheduler runs periodic tasks exactly once per period, even though schedulers crash.
 //
 //	make cluster
 //	go run ./examples/scheduler
 //
-// It starts several scheduler processes, which elect a leader to run the jobs. The leader is
-// periodically killed and restarted, and its successor continues where it stopped. Try killing
-// other schedulers, or a node (scripts/cluster kill 2).
+// It starts several scheduler processes, which claim the runs from a job queue. It kills some of
+// them in the middle of a run, which another scheduler then repeats. Try killing other schedulers,
+// or a node (scripts/cluster kill 2).
 package main
 
 import (
+	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
@@ -56,10 +57,11 @@ func start(ctx context.Context) error {
 	p := demo{out: os.Stdout}
 	flag.StringVar(&endpoints, "endpoints", endpoints, "comma-separated addresses of cluster nodes")
 	flag.IntVar(&p.schedulers, "schedulers", 3, "number of scheduler processes")
-	flag.IntVar(&p.kills, "kills", 2, "number of leaders to kill")
-	flag.IntVar(&p.times, "times", 10, "number of times each of the three jobs runs")
-	flag.DurationVar(&p.every, "every", 300*time.Millisecond, "interval between runs of a job")
-	flag.DurationVar(&p.ttl, "ttl", time.Second, "how long leadership outlives an unresponsive leader")
+	flag.IntVar(&p.kills, "kills", 2, "number of schedulers to kill")
+	flag.IntVar(&p.times, "times", 10, "number of times each of the three tasks runs")
+	flag.DurationVar(&p.every, "every", 300*time.Millisecond, "interval between runs of a task")
+	flag.DurationVar(&p.work, "work", 50*time.Millisecond, "how long a run takes")
+	flag.DurationVar(&p.timeout, "timeout", time.Second, "how long a run waits for an unresponsive scheduler")
 	flag.Parse()
 	if p.schedulers < 1 || p.times < 1 || p.kills < 0 || p.every <= 0 {
 		return errors.New("-schedulers, -times and -every must be positive, and -kills must not be negative")
@@ -70,18 +72,17 @@ func start(ctx context.Context) error {
 // demo starts the schedulers, kills some of them, and prints what happens.
 type demo struct {
 	schedulers, kills, times int
-	every, ttl               time.Duration
+	every, work, timeout     time.Duration
 	out                      io.Writer
-	onDeath                  func(scheduler string) // optional; called before the restart
 
-	mu        sync.Mutex
-	processes map[string]*os.Process // running schedulers, by name
-	terms     int                    // number of terms seen
+	mu     sync.Mutex // guards out, kills and starts
+	starts int        // runs that were started
 }
 
-// run returns when all jobs have completed all their runs.
+// run returns when all tasks have completed all their runs.
 func (p *demo) run(ctx context.Context, endpoints []string) error {
-	s := &Scheduler{Endpoints: endpoints, TTL: p.ttl, Plan: fmt.Sprintf("%x", rand.Uint64())}
+	s := &Scheduler{Endpoints: endpoints, Work: p.work, Timeout: p.timeout}
+	s.Plan = fmt.Sprintf("%x", rand.Uint64())
 	if err := s.open(ctx); err != nil {
 		return err
 	}
@@ -93,7 +94,6 @@ func (p *demo) run(ctx context.Context, endpoints []string) error {
 	}
 	inner, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	p.processes = make(map[string]*os.Process)
 	var all sync.WaitGroup
 	for i := range p.schedulers {
 		one := *s
@@ -103,9 +103,7 @@ func (p *demo) run(ctx context.Context, endpoints []string) error {
 		}
 	}
 	err = p.follow(inner, s, planned, len(names)*p.times)
-	if err != nil {
-		cancel(err)
-	}
+	cancel(err)
 	all.Wait()
 	if err != nil {
 		return context.Cause(inner)
@@ -123,7 +121,7 @@ func (p *demo) run(ctx context.Context, endpoints []string) error {
 	return nil
 }
 
-// plan stores the jobs in the cluster, and returns a position from before their first runs.
+// plan schedules the tasks, and returns a position from before their first runs.
 func (p *demo) plan(ctx context.Context, s *Scheduler, names []string) (client.Position, error) {
 	var noRuns client.Position
 	for _, err := range s.c.Scan(ctx, s.key("run", ""), s.key("run", "\xff"),
@@ -134,8 +132,8 @@ func (p *demo) plan(ctx context.Context, s *Scheduler, names []string) (client.P
 	}
 	return noRuns, s.c.Txn(ctx, func(tx *client.Tx) (err error) {
 		for _, name := range names {
-			job := Job{Every: p.every, Due: time.Now(), Times: p.times}
-			err = errors.Join(err, put(tx, s.key("job", name), job))
+			task := Task{Name: name, Every: p.every, Due: time.Now(), Times: p.times}
+			err = errors.Join(err, s.schedule(tx, task))
 		}
 		return err
 	})
@@ -156,27 +154,25 @@ func (p *demo) start(
 	process := exec.CommandContext(ctx, program)
 	process.Env = append(os.Environ(), schedulerVariable+"="+string(task))
 	process.Stderr = os.Stderr
+	started, err := process.StdoutPipe()
+	if err != nil {
+		return err
+	}
 	if err := process.Start(); err != nil {
 		return err
 	}
-	p.mu.Lock()
-	p.processes[s.Name] = process.Process
-	p.mu.Unlock()
 	all.Go(func() {
-		err := process.Wait()
-		p.mu.Lock()
-		delete(p.processes, s.Name)
-		gone := err != nil && ctx.Err() == nil // a clean exit means that all jobs are done
-		if gone {
-			fmt.Fprintf(p.out, "%s died: %v\n", s.Name, err)
+		for lines := bufio.NewScanner(started); lines.Scan(); {
+			if p.shouldKill() {
+				_ = process.Process.Kill() // it may already have exited
+				break
+			}
 		}
-		p.mu.Unlock()
-		if !gone {
+		err := process.Wait()
+		if ctx.Err() != nil {
 			return
 		}
-		if p.onDeath != nil {
-			p.onDeath(s.Name)
-		}
+		p.printf("%s died: %v\n", s.Name, err)
 		select {
 		case <-ctx.Done():
 			return
@@ -189,10 +185,25 @@ func (p *demo) start(
 	return nil
 }
 
-// follow watches the job runs and prints them, until it has seen the given number of runs. It also
-// kills the leader periodically.
+// shouldKill counts the start of a run, and reports whether to kill its scheduler.
+func (p *demo) shouldKill() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.starts++; p.starts%5 != 0 || p.kills == 0 {
+		return false
+	}
+	p.kills--
+	return true
+}
+
+func (p *demo) printf(format string, args ...any) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	fmt.Fprintf(p.out, format, args...)
+}
+
+// follow watches the runs and prints them, until it has seen the given number.
 func (p *demo) follow(ctx context.Context, s *Scheduler, after client.Position, runs int) error {
-	term, inTerm := int64(0), 0
 	for b, err := range s.c.Watch(ctx, s.key("run", ""), s.key("run", "\xff"), client.After(after)) {
 		if err != nil {
 			return err
@@ -202,20 +213,8 @@ func (p *demo) follow(ctx context.Context, s *Scheduler, after client.Position, 
 			if err := json.Unmarshal(e.Value, &r); err != nil {
 				return err
 			}
-			p.mu.Lock()
-			leader := p.processes[r.By]
-			if r.Term != term {
-				term, inTerm = r.Term, 0
-				p.terms++
-				fmt.Fprintf(p.out, "%s leads in term %d\n", r.By, r.Term)
-			}
-			fmt.Fprintf(p.out, "  %s gets a coin, %v late\n", r.Name,
+			p.printf("  %s gets a coin from %s in attempt %d, %v late\n", r.Name, r.By, r.Attempt,
 				e.Version.Time().Sub(r.Due).Round(time.Millisecond))
-			if inTerm++; inTerm == 5 && p.kills > 0 && leader != nil {
-				p.kills--
-				_ = leader.Kill() // it may already have exited
-			}
-			p.mu.Unlock()
 			if runs--; runs == 0 {
 				return nil
 			}
