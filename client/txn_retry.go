@@ -26,6 +26,8 @@ type retryState struct {
 	unlocked  []kv.Op    // those of them that needed no locks
 	reads     []kv.Check // the spans that it read, and the keys that it only read
 	blocked   [][]byte   // its contended keys that it wrote blindly
+	stuck     [][]byte   // those of them that blocked the attempt before it too
+	shared    bool       // see core.Commit.Shared
 	conflicts int
 	timeouts  int           // commits that were aborted without a conflict
 	ran       time.Duration // duration of the last attempt
@@ -180,8 +182,10 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 	s.ran, s.writes, s.unlocked, s.reads = ran, t.Writes, t.Unlocked, t.Reads
 	s.footprint, s.readOnly = t.Footprint(), len(t.Writes) == 0 && !s.remote
 	t.Contended = slices.DeleteFunc(t.Contended, kv.IsRequestRecord) // see Footprint
-	s.blocked = slices.DeleteFunc(slices.Clone(t.Contended),
+	blocked := slices.DeleteFunc(slices.Clone(t.Contended),
 		func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) })
+	s.stuck = slices.DeleteFunc(s.blocked, func(key []byte) bool { return !hasKey(blocked, key) })
+	s.blocked, s.shared = blocked, t.Shared
 	if len(t.Contended) == 0 {
 		return
 	}
@@ -252,6 +256,10 @@ func (s *retryState) confirmRefusal(
 	}
 	t.Contended = reads.Contended
 	return r, cause
+}
+
+func hasKey(keys [][]byte, key []byte) bool {
+	return slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) })
 }
 
 // findOp searches sorted writes for a key.
@@ -331,6 +339,11 @@ func (s *retryState) modes(checks []kv.Check) []byte {
 	for i, c := range checks {
 		switch at, found := findOp(s.writes, c.Key); {
 		case len(c.End) == 0 && bytes.Equal(c.Key, head): // exclusive
+		case len(c.End) == 0 && s.shared && writesBlindly(s.writes, s.reads, c.Key) && s.writes[at].Add:
+			// An addition that a shared reservation has not helped needs an exclusive lock.
+			if !hasKey(s.stuck, c.Key) {
+				modes[i] = kv.ReserveAdd
+			}
 		case len(c.End) == 0 && writesBlindly(s.unlocked, s.reads, c.Key):
 			modes[i] = kv.ReserveBlind
 		case !found && (at == len(s.writes) || bytes.Compare(s.writes[at].Key, c.End) >= 0):

@@ -20,6 +20,7 @@ func plantedTxns() []plantedCase {
 	}
 	return append(staged, []plantedCase{
 		{canary.ExpiryKeptBlindly, func(t *testing.T) bool { return !keepsTTLInBlindRange(t) }},
+		{canary.GetSkipsDrain, func(t *testing.T) bool { return newTally(t).getAcrossSkew() != "111" }},
 		{canary.TxnReadsUnlatched, func(t *testing.T) bool {
 			return newPair(t, nil).commitOverWriteInSpan().Code == kv.CodeOK
 		}},

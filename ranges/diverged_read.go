@@ -135,7 +135,13 @@ func readIntents(r mvcc.Reader, start, end []byte) (*adminpb.ReadCopyReply, erro
 		all = append(all, &adminpb.CopyIntent{
 			Key: l.Key, Client: v.Identity.Client, Sequence: v.Identity.Sequence,
 			Timestamp: uint64(l.At), Value: v.Value, Deleted: v.Tombstone, Expiry: v.Expiry,
+			Adds: l.Shared,
 		})
+		if l.CommittedAt != 0 { // the anchor may have deleted its record
+			records = append(records, mvcc.Record{
+				Anchor: l.Key, Identity: v.Identity, Committed: true, At: l.CommittedAt,
+			})
+		}
 	}
 	for _, rec := range records {
 		if rec.Committed {

@@ -19,6 +19,7 @@
 //	read_view.go             the iterators of a batch of reads; gets that skip the memtables
 //	gaps.go                  scans that seek past runs of deleted keys
 //	txn*                     two-phase commit: txn_prepare.go, txn_decide.go, txn_staged.go
+//	txn_counter.go           additions that share a lock; txn_share.go admits other requests
 //	keyspace*                etcd keyspaces and their procedures
 //	session*                 expiry of sessions and etcd leases
 //	expiry*                  per-key expiry: visibility, the leader's index, deletion

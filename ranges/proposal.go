@@ -212,6 +212,7 @@ func (r *Replica) propose(h logentry.Header, body []byte, finish func(proposalOu
 
 func (r *Replica) rollBack(p *proposal) {
 	r.pending.failures++
+	p.undoAdditions()
 	for i := len(p.writes) - 1; i >= 0; i-- {
 		w := p.writes[i]
 		for j := len(w.undo) - 1; j >= 0; j-- {
@@ -266,6 +267,7 @@ func (r *Replica) deliver(sequence uint64, v proposalOutcome, index ids.Index) {
 // rather than rolled back.
 func (r *Replica) forgetRejected(p *proposal, index ids.Index) {
 	r.pending.failures++
+	p.undoAdditions()
 	for _, w := range p.writes {
 		for _, u := range w.undo {
 			r.recent.applied(u, index)

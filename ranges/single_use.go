@@ -22,7 +22,7 @@ import (
 //
 // A leader writes or locks the guard only if it has no version above I with the hash, on disk or in
 // flight, and I is not below the threshold. Another delivery's lock blocks the latch until it has
-// become such a version, or never will.
+// become such a version, or never will. A shared lock does not, so the leader looks for those too.
 //
 // # Why a failure is final
 //
@@ -180,7 +180,8 @@ func (w *write) checkGuard(s *state) bool {
 		r.confirm(g.issued, &confirmedAnswer{w: &w.pendingWrite, resp: &kv.Response{
 			Code: kv.CodeConflict, Count: kv.RequestEnded,
 		}})
-	case unsure && newest > g.searched && r.hasWriteInFlight(hash):
+	case unsure && newest > g.searched && r.hasWriteInFlight(hash),
+		r.txns.counters.hasAdditionOf(w.ops[g.op].name, hash):
 		w.end(overloaded()) // so that the client retries
 	default:
 		return true

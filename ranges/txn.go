@@ -35,9 +35,10 @@ import (
 // Rules for locks:
 //
 //   - Splits, merges and GC pages latch their span and therefore wait for locks. A range with locks
-//     keeps its bounds, and a locked key's newest version does not change.
+//     keeps its bounds, and a locked key's newest version does not change, except through the other
+//     additions that share its lock (txn_counter.go).
 //   - A transaction that holds locks never waits for a request that may be waiting for locks
-//     (latch.Latches.Lock).
+//     (latch.Latches.Lock), except for a drain that waits only for older transactions.
 //   - Lock waits are bounded: requests blocked on an old lock are aborted (txn_stalled.go).
 //
 // Rules for reads:
@@ -70,6 +71,7 @@ type locks struct {
 	asked   time.Duration // when Config.ResolveTxn was last called
 	awaits  atomic.Uint64 // the range that last left the resolver without a response, or 0
 	applied bool
+	counted bool     // its shared locks were entered in txns.counters
 	hidden  bool     // an earlier leader failed to load these locks; see restoreTxns
 	endedBy *endTxn  // the request that is resolving them, if any
 	waits   []func() // run when the pending entry is applied or fails
@@ -93,6 +95,7 @@ type txns struct {
 	records  map[txnID]*txnRecord
 	order    []*locks // sorted by timestamp
 	count    int      // number of locked keys
+	counters sharedCounters
 	obsolete []*txnRecord
 	awaited  []ids.RangeID // see setAwaited
 	// reserved lists the reservations. Released ones stay until the next check.
@@ -226,6 +229,7 @@ func (r *Replica) takeRecords(list []*txnRecord) {
 type loadedLock struct {
 	mvcc.Lock
 	newest mvcc.Newest
+	value  int64 // if the lock is shared
 }
 
 // loadTxns loads the locks and records off the Raft worker before a new leader starts serving. They
@@ -276,7 +280,13 @@ func readTxns(
 		if p, err = it.Probe(l.Key, kv.Identity{}); err != nil {
 			break
 		}
-		loaded = append(loaded, loadedLock{l, p.Newest})
+		next := loadedLock{Lock: l, newest: p.Newest}
+		if l.Shared {
+			if next.value, err = counterOf(it, l.Key); err != nil {
+				break
+			}
+		}
+		loaded = append(loaded, next)
 	}
 	if closeErr := it.Close(); err == nil {
 		err = closeErr
@@ -292,6 +302,12 @@ func readTxns(
 func (r *Replica) restoreTxns(loaded []loadedLock, records []mvcc.Record) {
 	now, closed := r.table.cfg.Physical.Monotonic(), r.state.Load().closed
 	slices.SortStableFunc(loaded, func(a, b loadedLock) int { return cmp.Compare(a.At, b.At) })
+	for _, from := range loaded {
+		if from.Shared {
+			r.txns.counters.add(from.Lock, newSums(from.newest, from.value))
+		}
+	}
+	loaded = slices.DeleteFunc(loaded, func(l loadedLock) bool { return l.CommittedAt != 0 })
 	var l *locks
 	for i := range loaded {
 		from := &loaded[i]
@@ -301,6 +317,7 @@ func (r *Replica) restoreTxns(loaded []loadedLock, records []mvcc.Record) {
 			l = &locks{w: w, id: id, since: now, applied: true, hidden: from.At <= closed}
 			w.locks, w.undo = l, w.oneUndo[:0]
 			w.hold.Exclusive, w.hold.Owner, w.hold.Timestamp = true, id, from.At
+			w.hold.Rank = from.At // above the floor, which is not stored
 		}
 		v := &from.Version
 		l.w.ops = append(l.w.ops, op{
@@ -308,6 +325,9 @@ func (r *Replica) restoreTxns(loaded []loadedLock, records []mvcc.Record) {
 			identity: v.Identity, newest: from.newest,
 		})
 		l.w.hold.Keys = append(l.w.hold.Keys, string(from.Key))
+		if from.Shared {
+			l.w.hold.Blind = append(l.w.hold.Blind, string(from.Key))
+		}
 		l.list = append(l.list, from.Lock)
 		if i+1 < len(loaded) && loaded[i+1].At == from.At &&
 			txnOf(loaded[i+1].Version.Identity) == id {

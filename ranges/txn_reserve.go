@@ -178,7 +178,8 @@ func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
 			h.Start, h.End = string(c.Key), string(c.End)
 		default:
 			h.Keys = []string{string(c.Key)}
-			h.Exclusive = i >= len(v.req.Value) || v.req.Value[i] != kv.ReserveBlind
+			h.Commutes = i < len(v.req.Value) && v.req.Value[i] == kv.ReserveAdd
+			h.Exclusive = !h.Commutes && (i >= len(v.req.Value) || v.req.Value[i] != kv.ReserveBlind)
 		}
 		v.holds = append(v.holds, h)
 	})

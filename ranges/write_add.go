@@ -1,7 +1,6 @@
 package ranges
 
 import (
-	"math"
 	"strconv"
 
 	"github.com/flotilla-kv/flotilla/internal/canary"
@@ -18,7 +17,8 @@ import (
 // bounds, and any change of bounds latches out all writes.
 //
 // A transaction's additions are pipelined in the same way, unless they are in a lock request. That
-// stores the sum, and excludes other writes until it is resolved.
+// shares the key with other additions (txn_counter.go), or else stores the sum and excludes other
+// writes until it is resolved.
 
 // counterValue is a counter's value after the last evaluated write, if known.
 type counterValue struct {
@@ -59,10 +59,16 @@ func (o *op) newValue() []byte {
 // restarted the write.
 func (w *write) sumAll() bool {
 	for i := range w.ops[:w.writes] {
-		if !w.ops[i].adds {
+		o := &w.ops[i]
+		shares := o.adds && w.hold.Shares(o.name)
+		if !o.adds || shares && w.mayShare(o) {
 			continue
 		}
-		resp, ready := w.sum(&w.ops[i])
+		if shares && !w.r.latches.Unshare(&w.hold, o.name) {
+			w.end(about(i, locked()))
+			return false
+		}
+		resp, ready := w.sum(o)
 		if !ready {
 			w.retryExclusive()
 			return false
@@ -83,7 +89,29 @@ func (w *write) sumAll() bool {
 // or if a failure would report a sum that is not committed. The write must then retry with an
 // exclusive latch.
 func (w *write) sum(o *op) (resp *kv.Response, ready bool) {
-	delta, _ := strconv.ParseInt(string(o.value), 10, 64) // see validateIncrement
+	n, resp, ready := w.number(o)
+	switch {
+	case resp != nil || !ready:
+		return resp, ready
+	case !overflows(n, o.delta()):
+		o.total = n + o.delta()
+		return nil, true
+	case !w.hold.Excludes(o.name):
+		return nil, false
+	}
+	return &kv.Response{
+		Code: kv.CodeConflict, Found: true, Value: strconv.AppendInt(nil, n, 10),
+		Timestamp: o.newest.Timestamp, Message: "the sum overflows a 64-bit integer",
+	}, true
+}
+
+func (o *op) delta() int64 {
+	n, _ := strconv.ParseInt(string(o.value), 10, 64) // see validateIncrement
+	return n
+}
+
+// number returns the value to which an op adds. The other results are as for sum.
+func (w *write) number(o *op) (n int64, resp *kv.Response, ready bool) {
 	have := w.r.recent.number(o.name)
 	if canary.On(canary.TxnAddsToStale) && w.req.Verb != kv.VerbAdd && have.known {
 		have.n, _ = strconv.ParseInt(string(o.current.Value), 10, 64)
@@ -93,29 +121,18 @@ func (w *write) sum(o *op) (resp *kv.Response, ready bool) {
 		have.n = 0
 	case have.known:
 	case w.r.recent.hidesNumber(o.name):
-		return nil, false
+		return 0, nil, false
 	case o.currentFound:
 		n, err := strconv.ParseInt(string(o.current.Value), 10, 64)
 		if err != nil {
-			return &kv.Response{
+			return 0, &kv.Response{
 				Code: kv.CodeConflict, Found: true, Value: o.current.Value,
 				Timestamp: o.current.Timestamp, Message: "the value is not a 64-bit integer",
 			}, true
 		}
 		have.n = n
 	}
-	if delta > 0 && have.n > math.MaxInt64-delta ||
-		delta < 0 && have.n < math.MinInt64-delta {
-		if !w.hold.Excludes(o.name) {
-			return nil, false
-		}
-		return &kv.Response{
-			Code: kv.CodeConflict, Found: true, Value: strconv.AppendInt(nil, have.n, 10),
-			Timestamp: o.newest.Timestamp, Message: "the sum overflows a 64-bit integer",
-		}, true
-	}
-	o.total = have.n + delta
-	return nil, true
+	return have.n, nil, true
 }
 
 // retryExclusive reacquires the write's latches in exclusive mode.

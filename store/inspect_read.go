@@ -3,6 +3,7 @@ package store
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -10,7 +11,9 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/sstable"
 
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
 	"github.com/flotilla-kv/flotilla/store/keys"
 	"github.com/flotilla-kv/flotilla/store/mvcc"
@@ -323,8 +326,24 @@ func (in *Inspection) Apply(payload []byte) error {
 	return in.s.db.Apply(b, pebble.NoSync)
 }
 
-// PutVersion adds a version to the view.
-func (in *Inspection) PutVersion(key []byte, v mvcc.Version) error {
-	engineKey := mvcc.AppendKey(nil, key, v.Timestamp)
+// Commit adds the version of a lock to the view. The additions to a key must come in commit order.
+func (in *Inspection) Commit(l *mvcc.Lock, at hlc.Timestamp) error {
+	v := l.VersionAt(at)
+	if l.Shared {
+		it, err := mvcc.NewIterator(in.s.db, l.Key, nil)
+		if err != nil {
+			return err
+		}
+		_, newest, err := it.Newest(l.Key)
+		sum, ok := kv.Sum(newest.Value, v.Value)
+		if err = errors.Join(err, it.Close()); err != nil {
+			return err
+		}
+		if !ok {
+			return fmt.Errorf("%w: a shared lock is on a key that is not a counter", mvcc.ErrCorrupt)
+		}
+		v.Value = sum
+	}
+	engineKey := mvcc.AppendKey(nil, l.Key, v.Timestamp)
 	return in.s.db.Set(engineKey, mvcc.AppendValue(nil, v), pebble.NoSync)
 }

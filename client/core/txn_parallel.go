@@ -25,7 +25,7 @@ import (
 //
 // Locks are stable. While a transaction may become implicitly committed, nobody releases one of its
 // locks before the anchor has a record. A lock's response depends only on the lock and on the key's
-// newest version, which cannot change. Everyone therefore computes the same C and L.
+// expiry, which cannot change. Everyone therefore computes the same C and L.
 //
 // A dead coordinator. The anchor does not let a resolver abort a staged transaction, and returns
 // the list instead. The resolver queries every listed key at L. If the conditions hold, it requests
@@ -77,7 +77,7 @@ type staging struct {
 // mayStage reports whether the commit should be parallel. A retry after a timeout is not, so that
 // nodes can free its keys while one of its ranges is unavailable.
 func (m *commit) mayStage() bool {
-	return len(m.Reads) == 0 && len(m.parts) > 1 && len(m.parts) <= kv.MaxStagedParts &&
+	return len(m.Reads) == 0 && (len(m.parts) > 1 || m.joins) && len(m.parts) <= kv.MaxStagedParts &&
 		m.Timeouts == 0 && m.core.now >= m.core.stageAfter
 }
 
@@ -93,7 +93,7 @@ func (m *commit) requestStaging(p *part, r *kv.Request) {
 	if !p.listed && (m.staging.missing == 0 || !canary.On(canary.TxnStagesPieces)) {
 		return
 	}
-	r.Flags = kv.FlagStage
+	r.Flags |= kv.FlagStage
 	if p.from == 0 {
 		r.Others = m.keys()[1:]
 	}

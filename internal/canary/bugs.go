@@ -267,6 +267,16 @@ const (
 	TxnResolvesListed Bug = "txn-resolves-listed"
 	// an addition in a transaction ignores the additions in flight
 	TxnAddsToStale Bug = "txn-adds-to-stale"
+	// a committed addition is written without waiting for the undecided locks below it
+	AddsOutOfOrder Bug = "adds-out-of-order"
+	// a shared lock's overflow check ignores the other pending additions
+	AddsOverflow Bug = "adds-overflow"
+	// a version that several additions share keeps only the first write ID
+	AddsForgetIDs Bug = "adds-forget-ids"
+	// a repeated commit does not find its addition among those that are not written yet
+	AddsQueueUnsearched Bug = "adds-queue-unsearched"
+	// a get reads a counter between the commit timestamps of overlapping additions
+	GetSkipsDrain Bug = "get-skips-drain"
 	// a keep-alive reads the session before recording the deadline
 	SessionReadEarly Bug = "session-read-early"
 	// a leader reuses session deadlines from an earlier term
@@ -307,6 +317,7 @@ func Bugs() []Bug {
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,
 		TxnBatchPassesAbort, TxnLostUpdate, TxnAbortsStaged, TxnRecoversPartial, TxnStagedLate,
 		TxnStagedReleased, TxnStagesPieces, TxnResolvesListed, TxnAddsToStale,
+		AddsOutOfOrder, AddsOverflow, AddsForgetIDs, AddsQueueUnsearched, GetSkipsDrain,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
 	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs(), scanBugs(), ModeBugs(), SiteBugs(),
 		DormancyBugs(), ViewBugs(), ReadBugs(), snapshotBugs())...)

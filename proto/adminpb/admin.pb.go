@@ -5628,6 +5628,7 @@ type CopyIntent struct {
 	Value         []byte                 `protobuf:"bytes,6,opt,name=value,proto3" json:"value,omitempty"` // for a lock: the value that the transaction writes
 	Deleted       bool                   `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	Expiry        int64                  `protobuf:"varint,8,opt,name=expiry,proto3" json:"expiry,omitempty"` // of the value, in Unix milliseconds, or 0
+	Adds          bool                   `protobuf:"varint,9,opt,name=adds,proto3" json:"adds,omitempty"`     // the value is added to the key's counter
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5716,6 +5717,13 @@ func (x *CopyIntent) GetExpiry() int64 {
 		return x.Expiry
 	}
 	return 0
+}
+
+func (x *CopyIntent) GetAdds() bool {
+	if x != nil {
+		return x.Adds
+	}
+	return false
 }
 
 // CopyRow is the latest version of a key in one replica.
@@ -6723,7 +6731,7 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\fR\x05after\x12\x18\n" +
-	"\aintents\x18\x04 \x01(\bR\aintents\"\xdd\x01\n" +
+	"\aintents\x18\x04 \x01(\bR\aintents\"\xf1\x01\n" +
 	"\n" +
 	"CopyIntent\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x16\n" +
@@ -6733,7 +6741,8 @@ const file_proto_adminpb_admin_proto_rawDesc = "" +
 	"\rcommit_record\x18\x05 \x01(\bR\fcommitRecord\x12\x14\n" +
 	"\x05value\x18\x06 \x01(\fR\x05value\x12\x18\n" +
 	"\adeleted\x18\a \x01(\bR\adeleted\x12\x16\n" +
-	"\x06expiry\x18\b \x01(\x03R\x06expiry\"}\n" +
+	"\x06expiry\x18\b \x01(\x03R\x06expiry\x12\x12\n" +
+	"\x04adds\x18\t \x01(\bR\x04adds\"}\n" +
 	"\aCopyRow\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x06R\aversion\x12\x14\n" +

@@ -31,6 +31,8 @@ import (
 // locks. A lock request therefore waits only for holds that are certain to end, and is refused
 // otherwise (Lock). AbortWaiters bounds the wait for a lock.
 //
+// The locks of additions do not conflict with each other; see shared.go.
+//
 // A get or scan acquires no hold. Once leadership is confirmed, it waits for the writes evaluated
 // at or below its timestamp. A write that has not been evaluated yet will get a higher timestamp.
 type Latches struct {
@@ -39,6 +41,8 @@ type Latches struct {
 	arrivals      uint64 // holds entered so far
 	runnable      []Waiter
 	resuming      bool
+	sharing       int               // holds with a shared lock
+	drains        map[string]*drain // by key
 }
 
 // Waiter is a request that waits for latches.
@@ -97,6 +101,11 @@ type Hold struct {
 	// Owner, if not nil, is the transaction that holds these keys as locks. The hold lasts until
 	// the transaction ends.
 	Owner any
+	// Rank orders the transactions that share a lock, and Joined marks one that would rather not.
+	Rank   hlc.Timestamp
+	Joined bool
+	// Commutes marks a hold that is not exclusive, and blocks no shared lock either.
+	Commutes bool
 	// ending marks locks whose resolution has been proposed; see Latches.SetEnding.
 	ending bool
 	// Ticket, if not 0, identifies the request's reservation. The request bypasses the requests
@@ -168,7 +177,7 @@ func (l *Latches) conflicts(h *Hold, s Span, read bool, visit func(*Hold)) {
 func (l *Latches) conflictsIn(a arrivals, h *Hold, s Span, read bool, visit func(*Hold)) {
 	all := read || h.excludes(s)
 	l.writes.overIn(a, s, func(o *Hold) {
-		if all || o.excludes(s) {
+		if all || o.excludes(s) || h.clashes(o) {
 			visit(o)
 		}
 	})
@@ -223,6 +232,9 @@ func (w *wait) waitFor(o *Hold) {
 func (l *Latches) enter(h *Hold, op Waiter) {
 	l.arrivals++
 	h.op, h.hold, h.arrival = op, h, l.arrivals
+	if h.sharesAny() {
+		l.sharing++
+	}
 	first := h.inline[:0:1] // capacity 1, so a second append reallocates
 	h.each(func(s Span, read bool) {
 		if read {
@@ -334,6 +346,7 @@ func (l *Latches) reservations(h *Hold, s Span) (own []*Hold) {
 // record. It conflicts only with span holds other than reservations. It goes ahead of span holds
 // that are still waiting, since they may be waiting for the same transaction.
 func (l *Latches) AcquireRecord(h *Hold, op Waiter) {
+	h.Commutes = true
 	for _, k := range h.Keys {
 		for _, s := range l.writes.spans {
 			switch o := s.hold; {
@@ -461,6 +474,9 @@ func (l *Latches) Release(h *Hold) {
 		return
 	}
 	h.done = true
+	if h.sharesAny() && h.arrival != 0 {
+		l.sharing--
+	}
 	for _, o := range h.behind {
 		if o.users--; o.users == 0 {
 			l.Release(o)
@@ -547,7 +563,7 @@ func (l *Latches) Idle() bool { return l.Free() && len(l.runnable) == 0 }
 // Shrink frees the memory that idle latches do not need.
 func (l *Latches) Shrink() {
 	if l.Idle() {
-		l.writes, l.reads = index{}, index{}
+		l.writes, l.reads, l.drains = index{}, index{}, nil
 	}
 	if !l.Paused() {
 		l.pauses = index{}

@@ -16,8 +16,8 @@ func (l *Latches) Locked(key string) (locked bool) {
 
 // LocksOver visits the transaction locks that h would wait for, some of them repeatedly.
 func (l *Latches) LocksOver(h *Hold, visit func(lock *Hold)) {
-	h.each(func(s Span, _ bool) {
-		l.writes.over(s, func(o *Hold) {
+	h.each(func(s Span, read bool) {
+		l.conflicts(h, s, read, func(o *Hold) {
 			if o.Owner != nil {
 				visit(o)
 			}

@@ -17,10 +17,11 @@
 // # Values
 //
 //	flags(1) [client(8, little endian) sequence(uvarint) [operation(uvarint)]]
-//	         [expiry(uvarint)] value
+//	         [expiry(uvarint)] [length(uvarint) further write IDs] value
 //
 // The header takes one byte without a write ID, and usually 10 to 13 with one (operation 0 is not
-// stored). An unknown flag is an error, because ignoring it would lose its meaning.
+// stored). Additions to a counter that commit at one timestamp share a version, which keeps all
+// their write IDs. An unknown flag is an error, because ignoring it would lose its meaning.
 //
 // Get and Scan treat a value as absent from its expiry on. To statistics, garbage collection and
 // exports it is a value like any other, until a tombstone shadows it.

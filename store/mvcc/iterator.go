@@ -265,7 +265,7 @@ func (it *Iterator) probe(
 		return p, nil
 	}
 	for e.version.Timestamp > id.Floor {
-		if matches(e.version.Identity, id) {
+		if e.version.WrittenBy(func(writer kv.Identity) bool { return matches(writer, id) }) {
 			p.Duplicate, p.DuplicateAt = true, e.version.Timestamp
 			return p, nil
 		}

@@ -193,7 +193,7 @@ func TestValuesSurviveAndDamagedOnesAreRefused(t *testing.T) {
 	if n := len(AppendValue(nil, Version{Value: []byte("abc")})); n != 4 {
 		t.Errorf("a plain value of 3 bytes takes %d", n)
 	}
-	bad := [][]byte{nil, {flagProvisional}, {0x80}, {flagOperation}, {flagIdentity, 1, 2},
+	bad := [][]byte{nil, {flagMoreIDs}, {0x80}, {flagOperation}, {flagIdentity, 1, 2},
 		{flagTombstone, 1}, append([]byte{flagIdentity}, make([]byte, 9)...), {flagExpiry},
 		append([]byte{flagExpiry}, bytes.Repeat([]byte{0xff}, 11)...)}
 	for _, data := range bad {

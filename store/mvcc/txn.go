@@ -19,13 +19,15 @@ import (
 // resolved:
 //
 //	04 key 00                                lock: the prepared write to the key
+//	04 key 00 client(8) sequence(8) 01 12    shared lock: a prepared addition to the key
 //	03 key 00 client(8) sequence(8) 01 12    commit record: the outcome, at the anchor key
 //
 //	lock     format(1) at(8) anchor(bytes) version (as written by AppendValue)
 //	record   format(1) at(8) outcome(1) others(uvarint count, then bytes each)
 //
 // A lock that is staged or has a TTL is in format 2. It has three more fields before the version:
-// staged(1) ttl(uvarint) others.
+// staged(1) ttl(uvarint) others. A shared lock is in format 3, which adds committedAt(uvarint) to
+// those.
 //
 // Each has its own key space (LockSpace, RecordSpace), so readers of versions never see them, and
 // both move with their key when a range splits. Integers are big endian. The statistics count them
@@ -36,7 +38,8 @@ const (
 
 	txnFormat    = 1
 	stagedFormat = 2
-	recordKind   = 1  // commit record; other values are unused
+	sharedFormat = 3
+	recordKind   = 1  // other values are unused
 	recordLen    = 18 // bytes for the client, sequence, kind and trailing length byte
 	recordSuffix = 1 + recordLen
 )
@@ -56,6 +59,11 @@ type Lock struct {
 	// the first key of each other lock request.
 	Staged bool
 	Others [][]byte
+	// Shared is set if the lock is for an addition, and other additions may lock the key too. The
+	// value of Version is then the delta. CommittedAt is set if the addition has committed, but an
+	// undecided one may still precede it.
+	Shared      bool
+	CommittedAt hlc.Timestamp
 
 	hash uint64 // contribution to the fingerprint
 }
@@ -82,15 +90,27 @@ type Record struct {
 	hash uint64
 }
 
-// PutLock writes a lock to b. REQUIRES: the key is not locked.
+func (l *Lock) engineKey() []byte {
+	if l.Shared {
+		return txnKey(LockSpace, l.Key, l.Version.Identity)
+	}
+	return spaceKey(LockSpace, l.Key)
+}
+
+// PutLock writes a lock to b. REQUIRES: the key is not locked, or the lock and all others on the key
+// are shared and of different transactions.
 func PutLock(b *pebble.Batch, l *Lock) (Delta, error) {
-	k := spaceKey(LockSpace, l.Key)
+	k := l.engineKey()
 	raw := binary.BigEndian.AppendUint64([]byte{txnFormat}, uint64(l.At))
 	raw = appendString(raw, l.Anchor)
-	if l.Staged || l.TTL != 0 {
+	if l.Staged || l.TTL != 0 || l.Shared {
 		raw[0] = stagedFormat
 		raw = binary.AppendUvarint(append(raw, flagByte(l.Staged)), uint64(l.TTL))
 		raw = appendList(raw, l.Others)
+	}
+	if l.Shared {
+		raw[0] = sharedFormat
+		raw = binary.AppendUvarint(raw, uint64(l.CommittedAt))
 	}
 	raw = AppendValue(raw, l.Version)
 	l.hash = fingerprint(k, raw)
@@ -100,7 +120,7 @@ func PutLock(b *pebble.Batch, l *Lock) (Delta, error) {
 // DeleteLock deletes a lock that PutLock wrote or Txns has read.
 func DeleteLock(b *pebble.Batch, l *Lock) (Delta, error) {
 	d := Delta{Stats: Stats{Intents: -1}, Fingerprint: -l.hash}
-	return d, b.Delete(spaceKey(LockSpace, l.Key), nil)
+	return d, b.Delete(l.engineKey(), nil)
 }
 
 // PutRecord writes a commit record to b. REQUIRES: the transaction has no record yet.
@@ -124,10 +144,13 @@ func spaceKey(space byte, key []byte) []byte {
 	return append(append(append(k, space), key...), sentinel)
 }
 
-func recordKey(r *Record) []byte {
-	k := spaceKey(RecordSpace, r.Anchor)
-	k = binary.BigEndian.AppendUint64(k, r.Identity.Client)
-	k = binary.BigEndian.AppendUint64(k, r.Identity.Sequence)
+func recordKey(r *Record) []byte { return txnKey(RecordSpace, r.Anchor, r.Identity) }
+
+// txnKey returns the engine key of what one transaction stores for a key.
+func txnKey(space byte, key []byte, id kv.Identity) []byte {
+	k := spaceKey(space, key)
+	k = binary.BigEndian.AppendUint64(k, id.Client)
+	k = binary.BigEndian.AppendUint64(k, id.Sequence)
 	return append(k, recordKind, recordLen)
 }
 
@@ -200,22 +223,35 @@ func eachOfSpace(
 
 func decodeLock(engineKey, raw []byte) (l Lock, err error) {
 	n := len(engineKey) - 1
+	if l.Shared = len(raw) > 0 && raw[0] == sharedFormat; l.Shared {
+		n -= recordLen
+	}
 	if n < 1 || engineKey[n] != sentinel {
 		return l, fmt.Errorf("%w: malformed lock key", ErrCorrupt)
 	}
-	at, rest, ok := txnHeader(bytes.Clone(raw), stagedFormat)
+	at, rest, ok := txnHeader(bytes.Clone(raw), sharedFormat)
 	if ok {
 		l.Anchor, rest, ok = cutString(rest)
 	}
-	if ok && raw[0] == stagedFormat {
+	if ok && raw[0] >= stagedFormat {
 		rest, ok = l.decodeStaging(rest)
+	}
+	if ok && l.Shared {
+		var committed uint64
+		committed, rest, ok = uvarint(rest)
+		l.CommittedAt = hlc.Timestamp(committed)
 	}
 	if !ok {
 		return l, fmt.Errorf("%w: malformed lock of %d bytes", ErrCorrupt, len(raw))
 	}
 	l.Key, l.At, l.hash = bytes.Clone(engineKey[1:n]), at, fingerprint(engineKey, raw)
-	l.Version, err = DecodeValue(rest)
-	return l, err
+	if l.Version, err = DecodeValue(rest); err != nil || !l.Shared {
+		return l, err
+	}
+	if _, ok = kv.Sum(nil, l.Version.Value); !ok || !bytes.Equal(engineKey, l.engineKey()) {
+		return l, fmt.Errorf("%w: malformed shared lock of %d bytes", ErrCorrupt, len(raw))
+	}
+	return l, nil
 }
 
 // decodeStaging reads the fields that format 2 adds.

@@ -10,10 +10,14 @@ import (
 // the list, for tools that read a store offline. It does not see the values that the locks replace,
 // so it also includes a transaction that one of their expiries was about to abort.
 func ImplicitCommits(locks []Lock) (records []Record) {
-	staged := make(map[string]*Lock)
+	type name struct {
+		key              string
+		client, sequence uint64
+	}
+	staged := make(map[name]*Lock)
 	for i := range locks {
 		if l := &locks[i]; l.Staged {
-			staged[string(l.Key)] = l
+			staged[name{string(l.Key), l.Version.Identity.Client, l.Version.Identity.Sequence}] = l
 		}
 	}
 	for i := range locks {
@@ -23,9 +27,8 @@ func ImplicitCommits(locks []Lock) (records []Record) {
 			Committed: anchor.Staged && bytes.Equal(anchor.Key, anchor.Anchor),
 		}
 		for _, key := range anchor.Others {
-			l := staged[string(key)]
-			if l == nil || l.Version.Identity.Client != r.Identity.Client ||
-				l.Version.Identity.Sequence != r.Identity.Sequence {
+			l := staged[name{string(key), r.Identity.Client, r.Identity.Sequence}]
+			if l == nil {
 				r.Committed = false
 				break
 			}

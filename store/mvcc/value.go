@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/rows"
@@ -17,14 +18,14 @@ var ErrCorrupt = errors.New("corrupt version")
 
 // Value header flags.
 const (
-	flagTombstone   = 1 << 0
-	flagIdentity    = 1 << 1
-	flagOperation   = 1 << 2 // the write ID has a nonzero operation
-	flagExpiry      = 1 << 3
-	flagProvisional = 1 << 4 // reserved for transactions
-	marksShift      = 5      // the next bits are the marks, from version.RowMarks on
+	flagTombstone = 1 << 0
+	flagIdentity  = 1 << 1
+	flagOperation = 1 << 2 // the write ID has a nonzero operation
+	flagExpiry    = 1 << 3
+	flagMoreIDs   = 1 << 4 // from version.SharedLocks on
+	marksShift    = 5      // the next bits are the marks, from version.RowMarks on
 
-	knownFlags = flagTombstone | flagIdentity | flagOperation | flagExpiry |
+	knownFlags = flagTombstone | flagIdentity | flagOperation | flagExpiry | flagMoreIDs |
 		byte(rows.AllMarks)<<marksShift
 )
 
@@ -39,6 +40,24 @@ type Version struct {
 	Identity  kv.Identity // write ID; its Floor field is not stored
 	Expiry    int64       // when the value expires (see package kv), or 0
 	Value     []byte
+	// moreIDs encodes the write IDs of the other additions that committed at the same timestamp.
+	moreIDs []byte
+}
+
+// AddWriter adds a further write ID to the version.
+func (v *Version) AddWriter(id kv.Identity) {
+	v.moreIDs = binary.LittleEndian.AppendUint64(slices.Clip(v.moreIDs), id.Client)
+	v.moreIDs = binary.AppendUvarint(v.moreIDs, id.Sequence)
+	v.moreIDs = binary.AppendUvarint(v.moreIDs, uint64(id.Operation))
+}
+
+// WrittenBy reports whether one of the version's write IDs matches.
+func (v *Version) WrittenBy(matches func(kv.Identity) bool) bool {
+	id, rest, ok := v.Identity, v.moreIDs, true
+	for ok && !matches(id) {
+		id, rest, ok = decodeIdentity(rest, true)
+	}
+	return ok
 }
 
 // AppendValue appends a version's header and value to dst and returns the extended slice. The
@@ -59,6 +78,10 @@ func AppendValue(dst []byte, v Version) []byte {
 	if v.Expiry > 0 {
 		flags |= flagExpiry
 		dst = binary.AppendUvarint(dst, uint64(v.Expiry))
+	}
+	if len(v.moreIDs) > 0 {
+		flags |= flagMoreIDs
+		dst = appendString(dst, v.moreIDs)
 	}
 	if v.Tombstone {
 		flags |= flagTombstone
@@ -89,6 +112,13 @@ func DecodeValue(data []byte) (Version, error) {
 		expiry, rest, ok = uvarint(rest)
 		ok = ok && expiry <= math.MaxInt64
 		v.Expiry = int64(expiry)
+	}
+	if ok && flags&flagMoreIDs != 0 {
+		v.moreIDs, rest, ok = cutString(rest)
+		for ids := v.moreIDs; ok && len(ids) > 0; {
+			_, ids, ok = decodeIdentity(ids, true)
+		}
+		ok = ok && len(v.moreIDs) > 0
 	}
 	v.Tombstone, v.Marks = flags&flagTombstone != 0, rows.Marks(flags>>marksShift)
 	if !ok || (v.Tombstone && len(rest) != 0) {

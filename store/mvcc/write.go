@@ -67,6 +67,9 @@ func valueSize(v Version) int {
 	if v.Expiry > 0 {
 		n += uvarintLen(uint64(v.Expiry))
 	}
+	if len(v.moreIDs) > 0 {
+		n += uvarintLen(uint64(len(v.moreIDs))) + len(v.moreIDs)
+	}
 	if !v.Tombstone {
 		n += len(v.Value)
 	}

@@ -2,8 +2,10 @@ package debugcmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -139,15 +141,27 @@ func (p *exportPlan) resolveLocks(replicas []*store.InspectedReplica) error {
 			outcomes[id] = record
 		}
 	}
+	txnOf := func(l mvcc.Lock) txn {
+		return txn{l.Version.Identity.Client, l.Version.Identity.Sequence}
+	}
 	for _, l := range locks {
-		record, known := outcomes[txn{l.Version.Identity.Client, l.Version.Identity.Sequence}]
+		if l.CommittedAt != 0 { // the anchor may have deleted its record
+			outcomes[txnOf(l)] = mvcc.Record{Committed: true, At: l.CommittedAt}
+		}
+	}
+	slices.SortFunc(locks, func(a, b mvcc.Lock) int {
+		return cmp.Compare(outcomes[txnOf(a)].At, outcomes[txnOf(b)].At)
+	})
+	for _, l := range locks {
+		record, known := outcomes[txnOf(l)]
 		if !known {
 			p.report.UnresolvedLocks++
 		}
-		if !record.Committed {
+		// A lock above the commit timestamp comes from a late duplicate of its request.
+		if !record.Committed || l.At > record.At {
 			continue
 		}
-		if err := p.in.PutVersion(l.Key, l.VersionAt(record.At)); err != nil {
+		if err := p.in.Commit(&l, record.At); err != nil {
 			return err
 		}
 	}

@@ -120,7 +120,9 @@ func newIntentRecord(i *adminpb.CopyIntent) salvageRecord {
 		Transaction: fmt.Sprintf("%016x/%d", i.GetClient(), i.GetSequence()),
 	}
 	if !i.GetCommitRecord() {
-		r.Kind = "transaction_write"
+		if r.Kind = "transaction_write"; i.GetAdds() {
+			r.Kind = "transaction_add"
+		}
 		r.setValue(i.GetValue())
 		r.Expires.Time = kv.ExpiryTime(i.GetExpiry())
 	}
