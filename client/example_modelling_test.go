@@ -1,10 +1,13 @@
 package client_test
 
 import (
+	"bytes"
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"log"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/recipes"
@@ -98,24 +101,41 @@ func Example_counter() {
 	// Output: 1 1 1
 }
 
-// Take a job and store its result atomically, so that no job is lost or done twice.
+// Finish a job in the transaction that stores its result, which is then stored exactly once.
 func Example_queue() {
 	ctx, c, done := example()
 	defer done()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	process := func(_ context.Context, body []byte) []byte { return bytes.ToUpper(body) }
 	jobs := recipes.NewQueue(c, []byte("jobs/"))
-	check(jobs.Put(ctx, []byte("resize"), []byte("upload")))
-	check(c.Txn(ctx, func(tx *client.Tx) error {
-		taken, err := jobs.TakeIn(tx, 1)
-		for _, job := range taken {
-			tx.Put([]byte("done/"+string(job)), nil)
-		}
-		return err
-	}))
-	for row, err := range c.ScanPrefix(ctx, []byte("done/")) {
+	err := jobs.Put(ctx, []byte("resize"))
+	check(err)
+	_, err = jobs.Schedule(ctx, recipes.After(time.Hour), []byte("remind"))
+	check(err)
+	var position client.Position
+	for _, err := range c.ScanPrefix(ctx, []byte("done/"), client.ReportPosition(&position)) {
 		check(err)
-		fmt.Printf("%s\n", row.Key)
 	}
-	// Output: done/resize
+	go func() { // stops the worker after its first result
+		for batch, err := range c.WatchPrefix(ctx, []byte("done/"), client.After(position)) {
+			if check(err); len(batch.Events) > 0 {
+				fmt.Printf("%s: %s\n", batch.Events[0].Key, batch.Events[0].Value)
+				break
+			}
+		}
+		stop()
+	}()
+	options := recipes.WorkOptions{Concurrency: 32}
+	err = jobs.Work(ctx, options, func(ctx context.Context, job *recipes.Job) error {
+		result := process(ctx, job.Body)
+		return c.Txn(ctx, func(tx *client.Tx) error {
+			tx.Put(fmt.Appendf(nil, "done/%d", job.ID), result)
+			return job.FinishIn(tx)
+		})
+	})
+	check(err)
+	// Output: done/1: RESIZE
 }
 
 // Follow a log with a watch, which delivers entries in the order of their versions.

@@ -2,6 +2,7 @@ package recipes_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"time"
@@ -115,4 +116,33 @@ func ExampleQueue() {
 	}
 	fmt.Printf("next: %s\n", next)
 	// Output: next: cake
+}
+
+// A job that keeps failing is set aside, and can be requeued once the cause is fixed.
+func ExampleQueue_Claim() {
+	ctx, c, done := connect()
+	defer done()
+	mails := recipes.NewQueue(c, []byte("mails/"))
+	if err := mails.Put(ctx, []byte("to Ada")); err != nil {
+		log.Fatal(err)
+	}
+	for range 2 {
+		job, err := mails.Claim(ctx, recipes.ClaimOptions{Timeout: time.Minute, MaxAttempts: 2})
+		if err != nil {
+			log.Fatal(err)
+		}
+		if err := job.Fail(ctx, errors.New("the mailbox is full"), 0); err != nil {
+			log.Fatal(err)
+		}
+	}
+	for job, err := range mails.DeadJobs(ctx) {
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Printf("%s, after %d attempts: %s\n", job.Body, job.Attempts, job.Error)
+		if err := mails.Requeue(ctx, job.ID); err != nil {
+			log.Fatal(err)
+		}
+	}
+	// Output: to Ada, after 2 attempts: the mailbox is full
 }

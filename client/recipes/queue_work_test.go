@@ -41,8 +41,9 @@ func TestWorkersRunJobsAtOnceAndStartEachOnce(t *testing.T) {
 		q.s.Split(jobs + "item/")
 		q.must(q.Put(q.ctx, numbered("a", 0, workers*slots*rounds)...))
 		var starts atomic.Int32
+		o := recipes.WorkOptions{Concurrency: slots}
 		for range workers {
-			q.work(recipes.WorkOptions{Concurrency: slots}, func(ctx context.Context, job *recipes.Job) error {
+			q.work(o, func(ctx context.Context, job *recipes.Job) error {
 				starts.Add(1)
 				time.Sleep(2 * recipes.DefaultClaimTimeout)
 				return q.store(ctx, job)
@@ -70,7 +71,7 @@ func TestFailingJobsBlockNoOther(t *testing.T) {
 			case "fails":
 				return errors.New("no")
 			case "panics":
-				panic("oh") //lint:allow panic Work must recover
+				panic("oh")
 			case "malformed":
 				return job.SetAside(ctx, errors.New("never"))
 			}
