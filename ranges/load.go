@@ -252,7 +252,8 @@ func (rd *read) countScan(rows []kv.KeyValue, resume []byte, reverse bool) {
 	rd.r.countRead(start, end, bytes)
 }
 
-// countWrite counts an evaluated write. It must run on the Raft worker.
+// countWrite counts an evaluated write. Load splits try to keep the keys of one call together. It
+// must run on the Raft worker.
 func (r *Replica) countWrite(ops []op) {
 	bytes := 0
 	for i := range ops {
@@ -262,12 +263,15 @@ func (r *Replica) countWrite(ops []op) {
 		all.Add(1) // no further, so that the workers do not contend for its cache line
 	}
 	k := r.counted(&r.load.writes, len(ops), bytes)
-	for i := range ops {
-		if k != nil {
-			cost := splitkey.Cost(len(ops[i].key) + len(ops[i].value))
-			k.Record(ops[i].key, nil, splitkey.WriteCost*cost)
-		}
+	if k == nil {
+		return
 	}
+	keys := make([]splitkey.Write, len(ops))
+	for i := range ops {
+		cost := splitkey.Cost(len(ops[i].key) + len(ops[i].value))
+		keys[i] = splitkey.Write{Key: ops[i].key, Cost: splitkey.WriteCost * cost}
+	}
+	k.RecordWrite(keys)
 }
 
 // countDeletion counts a page of a range deletion. keys must be sorted. It must run on the Raft

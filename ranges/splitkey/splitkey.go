@@ -12,6 +12,10 @@
 // would only add ranges. The same holds for scans that would span both halves: each half would
 // receive every operation and be split again. A split does help if the range is hot because of the
 // scans' processing time rather than their number.
+//
+// A split between the keys of one write turns it into a two-phase commit, in which both halves do
+// more work than the whole range did. Only a write's lowest key therefore becomes a candidate, and
+// [candidate.separates] rules out those that come from other requests.
 package splitkey
 
 import (
@@ -37,6 +41,12 @@ const (
 	directedPart = 0.8
 	// straddlePart is the share of requests spanning both halves above which a split is useless.
 	straddlePart = 0.5
+	// cutPart is the share of the load in writes to both halves above which a split is harmful. It
+	// exceeds the half that any split cuts from transfers between random accounts. Those must
+	// spread over many ranges, and further splits cut few of them.
+	cutPart = 2.0 / 3
+	// tiedPart is the share of the load at which writes tie one key to the keys below it.
+	tiedPart = 0.05
 
 	// A request costs 1, plus 1 for every costBytes bytes.
 	costBytes = 512
@@ -53,6 +63,7 @@ func Cost(bytes int) float64 { return 1 + float64(bytes)/costBytes }
 const (
 	ReasonSequential = "the load moves through the keys in one direction"
 	ReasonStraddle   = "most requests are scans that both halves would serve"
+	ReasonTogether   = "a split would separate keys that are written together"
 	reasonUneven     = "no key halves the load"
 )
 
@@ -73,6 +84,7 @@ type Sampler struct {
 	requests   int
 	straddling int     // number of span requests
 	cost       float64 // total cost of all requests
+	joint      float64 // cost of the writes with several keys
 	candidates []candidate
 }
 
@@ -82,9 +94,12 @@ type candidate struct {
 	key []byte
 	// total request costs; same (requests for the key itself) is included in right
 	left, right, same float64
-	requests          int
-	straddling        int // span requests that both halves would serve
-	needed            int // the length of the shortest prefix of key that has the same counts
+	// cut is the cost of the writes with keys on both sides, and tied is that of those among them
+	// that write the key itself.
+	cut, tied  float64
+	requests   int
+	straddling int // span requests that both halves would serve
+	needed     int // the length of the shortest prefix of key that has the same counts
 }
 
 // New returns a Sampler for a range that serves the given operations per second. The seed
@@ -116,14 +131,57 @@ func (k *Sampler) Record(start, end []byte, cost float64) {
 	if !point && k.draw() < 0.5 {
 		key = end
 	}
-	known := false
+	for i := range k.candidates {
+		k.candidates[i].compare(start, end, cost)
+	}
+	k.nominate(key, cost)
+}
+
+// Write is one key of an atomic write.
+type Write struct {
+	Key  []byte
+	Cost float64
+}
+
+// RecordWrite is like Record, for the keys of one atomic write in any order. Each key counts as a
+// request, as it does in the range's rate.
+func (k *Sampler) RecordWrite(keys []Write) {
+	if len(keys) == 0 {
+		return
+	}
+	lowest, cost := keys[0].Key, 0.0
+	for _, w := range keys {
+		if cost += w.Cost; bytes.Compare(w.Key, lowest) < 0 {
+			lowest = w.Key
+		}
+	}
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.requests += len(keys)
+	if k.cost += cost; len(keys) > 1 {
+		k.joint += cost
+	}
 	for i := range k.candidates {
 		c := &k.candidates[i]
-		c.compare(start, end, cost)
-		known = known || bytes.Equal(c.key, key)
+		before := *c
+		for _, w := range keys {
+			c.compare(w.Key, nil, w.Cost)
+		}
+		if c.left > before.left && c.right > before.right {
+			if c.cut += cost; c.same > before.same {
+				c.tied += cost
+			}
+		}
 	}
-	if known {
-		return // keep the candidates distinct
+	k.nominate(lowest, cost)
+}
+
+// nominate may make the key of a request that has just been recorded a candidate.
+func (k *Sampler) nominate(key []byte, cost float64) {
+	for i := range k.candidates {
+		if bytes.Equal(k.candidates[i].key, key) {
+			return // keep the candidates distinct
+		}
 	}
 	if len(k.candidates) < maxCandidates {
 		k.candidates = append(k.candidates, candidate{key: bytes.Clone(key)})
@@ -166,6 +224,16 @@ func (c *candidate) imbalance() float64 {
 	return math.Abs(c.left-c.right) / (c.left + c.right)
 }
 
+// separates reports whether a split at the key would cut most writes, or part the key from a lower
+// one that is regularly written with it, such as the second of two counters from the first.
+func (c *candidate) separates() bool {
+	load := c.left + c.right
+	return c.cut > cutPart*load || c.tied > tiedPart*load
+}
+
+// penalty orders the usable candidates: lower is better.
+func (c *candidate) penalty() float64 { return c.imbalance() + c.cut/(c.left+c.right) }
+
 // draw returns the next number in [0, 1) from a deterministic SplitMix64 sequence.
 func (k *Sampler) draw() float64 {
 	k.random += golden
@@ -193,8 +261,8 @@ func (k *Sampler) Choose(holds func(key []byte) bool, byCPU bool) Choice {
 		return Choice{Undecided: true}
 	}
 	var best *candidate
-	straddled, compared := false, 0
-	popular, left, right := 0.0, 0.0, 0.0
+	straddled, separated, compared := false, false, 0
+	popular, left, right, cut := 0.0, 0.0, 0.0, 0.0
 	for i := range k.candidates {
 		c := &k.candidates[i]
 		if c.requests < minCompared {
@@ -202,7 +270,7 @@ func (k *Sampler) Choose(holds func(key []byte) bool, byCPU bool) Choice {
 		}
 		compared++
 		popular = max(popular, c.same/(c.left+c.right))
-		left, right = left+c.left, right+c.right
+		left, right, cut = left+c.left, right+c.right, cut+c.cut
 		if !holds(c.key) || c.imbalance() >= maxImbalance {
 			continue
 		}
@@ -210,7 +278,11 @@ func (k *Sampler) Choose(holds func(key []byte) bool, byCPU bool) Choice {
 			straddled = true
 			continue
 		}
-		if best == nil || c.imbalance() < best.imbalance() {
+		if c.separates() {
+			separated = true
+			continue
+		}
+		if best == nil || c.penalty() < best.penalty() {
 			best = c
 		}
 	}
@@ -220,6 +292,9 @@ func (k *Sampler) Choose(holds func(key []byte) bool, byCPU bool) Choice {
 		return Choice{Key: best.key[:best.needed]} // being balanced, it has requests below it
 	case compared == 0:
 		return Choice{Undecided: true}
+	case separated || k.joint > cutPart*k.cost && max(popular, cut/(left+right)) >= tiedPart:
+		// In the second case the writes overlap, and none begins near the middle of the load.
+		return Choice{Reason: ReasonTogether}
 	case straddled || scans && !byCPU:
 		return Choice{Reason: ReasonStraddle}
 	case scans:
