@@ -92,7 +92,11 @@ func (r *Replica) traceLatches(req *kv.Request, waiting bool) {
 }
 
 // Waiting implements latch.Observer.
-func (w *pendingWrite) Waiting(waiting bool) { w.r.traceLatches(w.req, waiting) }
+func (w *pendingWrite) Waiting(waiting bool) {
+	if w.r.traceLatches(w.req, waiting); waiting && w.req != nil {
+		w.req.Trace.SetBlockedKey(w.hold.BlockedKey())
+	}
+}
 
 // Waiting implements latch.Observer.
 func (a *pendingReply) Waiting(waiting bool) { a.x.w.Waiting(waiting) }
@@ -105,4 +109,12 @@ func (f *refresh) Waiting(waiting bool) { f.r.traceLatches(f.req, waiting) }
 
 // Waiting implements latch.Observer. A reservation has several holds, and is answered as soon as
 // the last one is granted.
-func (v *reservation) Waiting(bool) { v.r.trace(v.req, reqtrace.LockWait) }
+func (v *reservation) Waiting(waiting bool) {
+	v.r.trace(v.req, reqtrace.LockWait)
+	if !waiting || v.brief() { // a brief reservation is for a reader
+		return
+	}
+	for i := 0; i < len(v.holds) && v.req.Trace.BlockedKey() == ""; i++ {
+		v.req.Trace.SetBlockedKey(v.holds[i].BlockedKey())
+	}
+}

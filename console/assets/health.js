@@ -142,7 +142,7 @@ export function verdict() {
   return health ? { tone: 'ok', title: 'Healthy' } : { title: 'Connected' };
 }
 
-const tabOf = (f) => ({ hot_key: 'hot', busy_client: 'clients', errors: 'clients', slow_requests: 'slow', stuck_lock: 'locks', quota: 'usage' })[f.kind];
+const tabOf = (f) => ({ hot_key: 'hot', contended_key: 'hot', busy_client: 'clients', errors: 'clients', slow_requests: 'slow', stuck_lock: 'locks', quota: 'usage' })[f.kind];
 
 function linkFor(f) {
   const tab = tabOf(f);

@@ -3,6 +3,7 @@
 //
 //   - rates.go: an hour of request counts, errors and latencies, in intervals of two seconds
 //   - hotkeys.go: the hottest keys, from a sample of the requests
+//   - contention.go: the keys on which commits wait or conflict
 //   - slow.go: the slow-request log
 //   - clients.go: the connected clients
 //   - users.go: the traffic of each user, including that of connections that have just closed
@@ -20,8 +21,9 @@
 // rest. Keys are cut to 256 bytes.
 //
 //   - Rates and latencies: One hour, in steps of 2 s. The oldest step is dropped.
-//   - Hot keys: 4,096 keys, and 64 to 128 samples per second. The colder half is dropped, and fewer
+//   - Hot keys: 3,584 keys, and 64 to 128 samples per second. The colder half is dropped, and fewer
 //     accesses are sampled.
+//   - Contended keys: 512. The less contended half is dropped.
 //   - Slow requests (--slow-request): The latest 2,048, and 32 per second. Others are only counted,
 //     unless they took twice as long as all in that second.
 //   - Clients: 16,384 connections, of which 4,096 have names; a report lists each node's busiest
@@ -86,12 +88,13 @@ type Resources struct {
 
 // Recorder holds a node's records. It is safe for concurrent use.
 type Recorder struct {
-	cfg     Config
-	epoch   time.Time
-	rates   rates
-	hot     hotKeys
-	slow    slowLog
-	clients clients
+	cfg       Config
+	epoch     time.Time
+	rates     rates
+	hot       hotKeys
+	contended contendedKeys
+	slow      slowLog
+	clients   clients
 }
 
 // New returns an empty recorder. Call Run to measure rates.
@@ -150,6 +153,7 @@ func (r *Recorder) tick() {
 	t.resources = r.cfg.Resources()
 	r.rates.tick(t, r.cfg.Wall())
 	r.hot.tick(now)
+	r.contended.tick(now)
 }
 
 // key is a user's key as the records keep it.

@@ -246,6 +246,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	for i := range 3*maxHotKeys - 1 {
 		key := append(fmt.Append(nil, i), bytes.Repeat([]byte{0xff}, 2000)...)
 		f.hot.sample(name, key, true, 1, f.now)
+		f.Conflicted(key)
 		f.LogSlow(&SlowRequest{
 			Operation: operations[0], Client: c, User: long, Keyspace: name, Key: key, Keys: 1,
 		})

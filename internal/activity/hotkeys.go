@@ -1,8 +1,6 @@
 package activity
 
 import (
-	"cmp"
-	"maps"
 	"math/bits"
 	"math/rand/v2"
 	"slices"
@@ -13,8 +11,7 @@ import (
 
 // Hot keys are found in a random sample of the accesses. One access in 2^n is sampled, and counts
 // 2^n times. n follows the load, so that a node takes about samplesPerTick samples in each
-// interval: a quiet node counts every access, and the cost on a busy one is constant. When the
-// table is full, its colder half is evicted.
+// interval: a quiet node counts every access, and the cost on a busy one is constant.
 //
 // Every key's rate is its count in the last hotWindow, divided by that whole window, so the rates
 // of different keys and nodes can be added up.
@@ -22,11 +19,8 @@ import (
 const (
 	// samplesPerTick is enough to list a key with 1% of a node's requests.
 	samplesPerTick = 256
-	maxHotKeys     = 4096
-	hotWindow      = 10 * time.Second
-	hotIntervals   = int(hotWindow / tickEvery)
-	// minCount is the count below which a key is forgotten.
-	minCount = 0.5
+	// maxHotKeys exceeds the samples of a window at a steady load.
+	maxHotKeys = 3584
 	// minSignal is the least ratio of a key's count to its standard error for the key to be listed.
 	// Otherwise the keys that happen to be sampled under an even load would look hot.
 	minSignal = 3
@@ -36,17 +30,9 @@ type hotKeys struct {
 	mask atomic.Uint32 // 2^n - 1
 
 	mu       sync.Mutex
-	byHash   map[uint64]*hotKey
+	keys     keyTable[accessCounts]
 	samples  int    // since mask last changed
 	accesses uint64 // estimated, since the last tick
-}
-
-type hotKey struct {
-	key
-	// intervals holds the counts of each tickEvery, newest first. The window usually covers only a
-	// part of the first and of the last.
-	intervals [hotIntervals + 1]accessCounts
-	newest    time.Duration // the start of intervals[0]
 }
 
 type accessCounts struct {
@@ -56,10 +42,12 @@ type accessCounts struct {
 
 func (c accessCounts) total() float32 { return c.reads + c.writes }
 
-// countedKey is a key with its counts in the window.
-type countedKey struct {
-	key
-	accessCounts
+func (accessCounts) maxKeys() int { return maxHotKeys }
+
+func (c accessCounts) plus(o accessCounts, share float32) accessCounts {
+	return accessCounts{
+		c.reads + share*o.reads, c.writes + share*o.writes, c.variance + share*share*o.variance,
+	}
 }
 
 // Access notes a read or write of a user's key. keyspace is empty for a native key.
@@ -96,14 +84,7 @@ func (h *hotKeys) sample(keyspace string, whole []byte, write bool, n uint64, no
 		h.samples = samplesPerTick
 		h.mask.Store(h.mask.Load()<<1 | 1)
 	}
-	k := h.byHash[hash]
-	if k == nil {
-		h.makeRoom(now)
-		k = &hotKey{key: newKey(keyspace, whole, hash)}
-		h.byHash[hash] = k
-	}
-	k.advance(now)
-	c, weight := &k.intervals[0], float32(n)
+	c, weight := h.keys.current(keyspace, whole, hash, now), float32(n)
 	c.variance += weight * (weight - 1)
 	if write {
 		c.writes += weight
@@ -112,80 +93,22 @@ func (h *hotKeys) sample(keyspace string, whole []byte, write bool, n uint64, no
 	}
 }
 
-func (h *hotKeys) makeRoom(now time.Duration) {
-	if h.byHash == nil {
-		h.byHash = map[uint64]*hotKey{}
-	}
-	if len(h.byHash) < maxHotKeys {
-		return
-	}
-	for _, k := range hottestFirst(h.counted(now))[maxHotKeys/2:] {
-		delete(h.byHash, k.hash)
-	}
-}
-
-// counted returns all keys. The caller holds mu.
-func (h *hotKeys) counted(now time.Duration) []countedKey {
-	all := make([]countedKey, 0, len(h.byHash))
-	for _, k := range h.byHash {
-		all = append(all, countedKey{k.key, k.window(now)})
-	}
-	return all
-}
-
-func hottestFirst(keys []countedKey) []countedKey {
-	slices.SortFunc(keys, func(a, b countedKey) int {
-		return cmp.Or(cmp.Compare(b.total(), a.total()), cmp.Compare(a.hash, b.hash))
-	})
-	return keys
-}
-
-// advance makes the newest interval the one that contains now.
-func (k *hotKey) advance(now time.Duration) {
-	if passed := (now - k.newest) / tickEvery; passed > 0 {
-		n := min(passed, time.Duration(len(k.intervals)))
-		copy(k.intervals[n:], k.intervals[:])
-		clear(k.intervals[:n])
-		k.newest += passed * tickEvery
-	}
-}
-
-// window returns the counts of the last hotWindow. The oldest interval counts in proportion to its
-// part of the window.
-func (k *hotKey) window(now time.Duration) (sum accessCounts) {
-	k.advance(now)
-	for i, c := range k.intervals {
-		share := float32(1)
-		if i == hotIntervals {
-			share -= float32(max(now-k.newest, 0)) / float32(tickEvery)
-		}
-		sum.reads += share * c.reads
-		sum.writes += share * c.writes
-		sum.variance += share * share * c.variance
-	}
-	return sum
-}
-
 // tick adapts the sampling to the last interval's load, and forgets cold keys.
 func (h *hotKeys) tick(now time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.mask.Store(1<<min(bits.Len64(h.accesses/samplesPerTick), 31) - 1)
 	h.samples, h.accesses = 0, 0
-	maps.DeleteFunc(h.byHash, func(_ uint64, k *hotKey) bool {
-		return k.window(now).total() < minCount
-	})
-	if len(h.byHash) == 0 {
-		h.byHash = nil
-	}
+	h.keys.forgetCold(now)
 }
 
 // significant returns the keys whose counts are no accident of sampling, hottest first.
-func (h *hotKeys) significant(now time.Duration) []countedKey {
+func (h *hotKeys) significant(now time.Duration) []countedKey[accessCounts] {
 	h.mu.Lock()
-	all := h.counted(now)
+	all := h.keys.counted(now)
 	h.mu.Unlock()
-	return hottestFirst(slices.DeleteFunc(all, func(k countedKey) bool {
-		return k.total() < minCount || k.total()*k.total() < minSignal*minSignal*k.variance
+	return hottestFirst(slices.DeleteFunc(all, func(k countedKey[accessCounts]) bool {
+		n := k.counts.total()
+		return n < minCount || n*n < minSignal*minSignal*k.counts.variance
 	}))
 }

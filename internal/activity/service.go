@@ -80,22 +80,40 @@ func (s *service) HotKeys(
 	ctx context.Context, r *activitypb.HotKeysRequest,
 ) (*activitypb.HotKeysReply, error) {
 	perms, reply := s.permissions(ctx), &activitypb.HotKeysReply{NodeId: uint64(s.cfg.Self)}
-	for _, k := range s.hot.significant(s.Now()) {
+	for _, k := range selectKeys(s.hot.significant(s.Now()), r, perms) {
+		reply.Keys = append(reply.Keys, &activitypb.HotKey{
+			Key: k.proto(), RangeId: uint64(s.cfg.RangeOf(k.internal())),
+			Seconds:         hotWindow.Seconds(),
+			ReadsPerSecond:  float64(k.counts.reads) / hotWindow.Seconds(),
+			WritesPerSecond: float64(k.counts.writes) / hotWindow.Seconds(),
+		})
+	}
+	for _, k := range selectKeys(s.contended.list(s.Now()), r, perms) {
+		reply.Contended = append(reply.Contended, &activitypb.ContendedKey{
+			Key: k.proto(), RangeId: uint64(s.cfg.RangeOf(k.internal())),
+			Waiting:            float64(k.counts.waited) / hotWindow.Seconds(),
+			ConflictsPerSecond: float64(k.counts.conflicts) / hotWindow.Seconds(),
+		})
+	}
+	return reply, nil
+}
+
+// selectKeys returns the first keys that a request asks for and its caller may read.
+func selectKeys[C counts[C]](
+	all []countedKey[C], r *activitypb.HotKeysRequest, perms *access.Set,
+) (selected []countedKey[C]) {
+	for _, k := range all {
 		at := k.internal()
 		if !mayRead(perms, &k.key) || len(r.GetEnd()) > 0 &&
 			(bytes.Compare(at, r.GetStart()) < 0 || bytes.Compare(at, r.GetEnd()) >= 0) {
 			continue
 		}
-		reply.Keys = append(reply.Keys, &activitypb.HotKey{
-			Key: k.proto(), RangeId: uint64(s.cfg.RangeOf(at)), Seconds: hotWindow.Seconds(),
-			ReadsPerSecond:  float64(k.reads) / hotWindow.Seconds(),
-			WritesPerSecond: float64(k.writes) / hotWindow.Seconds(),
-		})
-		if uint32(len(reply.Keys)) == cmp.Or(r.GetLimit(), defaultLimit) {
+		selected = append(selected, k)
+		if uint32(len(selected)) == cmp.Or(r.GetLimit(), defaultLimit) {
 			break
 		}
 	}
-	return reply, nil
+	return selected
 }
 
 // SlowRequests implements activitypb.RequestsServer.

@@ -48,6 +48,7 @@ const (
 	SlowLink        Kind = "slow_link"
 	Errors          Kind = "errors"
 	StuckLock       Kind = "stuck_lock"
+	ContendedKey    Kind = "contended_key"
 	Saturated       Kind = "cpu"           // a node uses all its cores itself
 	ReplicaLimit    Kind = "replica_limit" // the ranges in use exceed --max-loaded-replicas
 	BackupFailing   Kind = "backup_failing"
@@ -132,6 +133,7 @@ var definitions = []definition{
 	{SlowLink, Warning, slowLinkRemedy},
 	{Errors, Warning, `"flotilla clients" shows whose requests fail; a quota, a full disk or a missing permission fails a call at once, while an unavailable node may only delay it`},
 	{StuckLock, Warning, ""},
+	{ContendedKey, Warning, "commits on one key take turns: change a counter with Add and do not read it in the transaction, read a key that need not be current with NoConflict, or divide the key into several"},
 	{Saturated, Warning, `add cores or nodes; "flotilla hot --ranges" shows which ranges cause the load`},
 	{ReplicaLimit, Warning, ""},
 	{BackupFailing, Warning, "fix the error, and the backup's agent will continue"},
@@ -179,7 +181,7 @@ func New(k Kind, text string, nodes ...uint64) Finding {
 	d := definitions[k.rank()]
 	f := Finding{
 		Kind: k, Severity: d.severity, Text: text, Advice: d.remedy, Nodes: nodes,
-		Problem: d.severity != Note && k != Saturated && k != NodeWarning,
+		Problem: d.severity != Note && k != Saturated && k != ContendedKey && k != NodeWarning,
 	}
 	if cause, rest, ok := strings.Cut(text, ": "+d.remedy); ok && d.remedy != "" {
 		f.Text, f.Advice = cause, d.remedy+rest

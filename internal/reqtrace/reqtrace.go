@@ -38,6 +38,7 @@ type Trace struct {
 	micros  [stages]atomic.Uint32 // of ended stages, except Queue
 	deleted atomic.Uint32
 	visited atomic.Uint32
+	blocked atomic.Pointer[string]
 	// Range is the range that the request was routed to. It belongs to the submitting goroutine.
 	Range ids.RangeID
 }
@@ -79,6 +80,22 @@ func (t *Trace) TakeVisitedKeys() int {
 		return 0
 	}
 	return int(t.visited.Swap(0))
+}
+
+// SetBlockedKey records the internal key for which a write or a reservation waits, unless that is
+// empty. A nil Trace ignores it.
+func (t *Trace) SetBlockedKey(key string) {
+	if t != nil && key != "" {
+		t.blocked.Store(new(key))
+	}
+}
+
+// BlockedKey returns the key of the last SetBlockedKey, or "". It accepts nil.
+func (t *Trace) BlockedKey() string {
+	if t == nil || t.blocked.Load() == nil {
+		return ""
+	}
+	return *t.blocked.Load()
 }
 
 func (t *Trace) load() (s Stage, since time.Duration, ok bool) {

@@ -63,6 +63,7 @@ func diagnose(t *Top, e evidence) []Finding {
 	})
 	all := slices.Concat(findDown(t), findCutLinks(t.Nodes, finding.LateNodes(alarms)), disks,
 		alarms, findSlowLinks(t.Nodes, alarms), findErrors(t), e.locks.found,
+		findContendedKeys(e.hot),
 		findBusy(e.clients), findHotKeys(t, e.hot), findBusyCPUs(t.Nodes), findSlowStage(e.slow))
 	for i := range all {
 		all[i].Text, all[i].Advice = Escape(all[i].Text), Escape(all[i].Advice)
@@ -177,6 +178,9 @@ func findHotKeys(t *Top, hot *Hot) (found []Finding) {
 	for _, k := range first(hot.Keys, maxHotKeys) {
 		if k.Requests < max(minHotRate, threshold) {
 			break
+		}
+		if hot.isContended(k.Key) {
+			continue // that finding says more
 		}
 		text := fmt.Sprintf("the key %s is hot: %s reads and %s writes per second on %s, %s of all requests",
 			k.Label, FormatRate(k.Reads), FormatRate(k.Writes), nodeList(k.Nodes),

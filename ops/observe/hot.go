@@ -27,6 +27,8 @@ type HotOptions struct {
 type Hot struct {
 	Coverage
 	Keys []HotKey `json:"keys"` // hottest first
+	// Contended lists the keys on which commits wait or conflict, worst first.
+	Contended []ContendedKey `json:"contended_keys,omitempty"`
 }
 
 // HotKey holds a key's rates, which are estimated from a sample.
@@ -60,7 +62,10 @@ func (o *Observer) hot(ctx context.Context, m membership, opts HotOptions) (*Hot
 	if err != nil {
 		return nil, err
 	}
-	return &Hot{Coverage: cov, Keys: first(mergeHot(replies), opts.Limit)}, nil
+	return &Hot{
+		Coverage: cov, Keys: first(mergeHot(replies), opts.Limit),
+		Contended: first(mergeContended(replies), opts.Limit),
+	}, nil
 }
 
 // internalSpan returns the internal keys of a selection, or nil if it selects everything.

@@ -593,7 +593,8 @@ func (x *HotKeysRequest) GetEnd() []byte {
 type HotKeysReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Keys          []*HotKey              `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"` // hottest first; only keys that the caller may read
+	Keys          []*HotKey              `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`           // hottest first; only keys that the caller may read
+	Contended     []*ContendedKey        `protobuf:"bytes,3,rep,name=contended,proto3" json:"contended,omitempty"` // most contended first, with the same filters and limit
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -642,6 +643,82 @@ func (x *HotKeysReply) GetKeys() []*HotKey {
 	return nil
 }
 
+func (x *HotKeysReply) GetContended() []*ContendedKey {
+	if x != nil {
+		return x.Contended
+	}
+	return nil
+}
+
+// ContendedKey tells how a key has delayed the commits that this node led in the last ten seconds.
+type ContendedKey struct {
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Key                *Key                   `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Waiting            float64                `protobuf:"fixed64,2,opt,name=waiting,proto3" json:"waiting,omitempty"`                                                   // the average number of writes and reservations in its wait queue
+	ConflictsPerSecond float64                `protobuf:"fixed64,3,opt,name=conflicts_per_second,json=conflictsPerSecond,proto3" json:"conflicts_per_second,omitempty"` // commits that it caused to be retried
+	RangeId            uint64                 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`                                     // 0 if the node has no replica of the key
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *ContendedKey) Reset() {
+	*x = ContendedKey{}
+	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ContendedKey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ContendedKey) ProtoMessage() {}
+
+func (x *ContendedKey) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ContendedKey.ProtoReflect.Descriptor instead.
+func (*ContendedKey) Descriptor() ([]byte, []int) {
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ContendedKey) GetKey() *Key {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *ContendedKey) GetWaiting() float64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *ContendedKey) GetConflictsPerSecond() float64 {
+	if x != nil {
+		return x.ConflictsPerSecond
+	}
+	return 0
+}
+
+func (x *ContendedKey) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
 // HotKey holds a key's rates over the last ten seconds, estimated from a sample. A scan
 // counts as a read of its start key.
 type HotKey struct {
@@ -657,7 +734,7 @@ type HotKey struct {
 
 func (x *HotKey) Reset() {
 	*x = HotKey{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -669,7 +746,7 @@ func (x *HotKey) String() string {
 func (*HotKey) ProtoMessage() {}
 
 func (x *HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[8]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -682,7 +759,7 @@ func (x *HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKey.ProtoReflect.Descriptor instead.
 func (*HotKey) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{8}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *HotKey) GetKey() *Key {
@@ -731,7 +808,7 @@ type SlowRequestsRequest struct {
 
 func (x *SlowRequestsRequest) Reset() {
 	*x = SlowRequestsRequest{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -743,7 +820,7 @@ func (x *SlowRequestsRequest) String() string {
 func (*SlowRequestsRequest) ProtoMessage() {}
 
 func (x *SlowRequestsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[9]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -756,7 +833,7 @@ func (x *SlowRequestsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowRequestsRequest.ProtoReflect.Descriptor instead.
 func (*SlowRequestsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{9}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SlowRequestsRequest) GetNodeId() uint64 {
@@ -795,7 +872,7 @@ type SlowRequestsReply struct {
 
 func (x *SlowRequestsReply) Reset() {
 	*x = SlowRequestsReply{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -807,7 +884,7 @@ func (x *SlowRequestsReply) String() string {
 func (*SlowRequestsReply) ProtoMessage() {}
 
 func (x *SlowRequestsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[10]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -820,7 +897,7 @@ func (x *SlowRequestsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowRequestsReply.ProtoReflect.Descriptor instead.
 func (*SlowRequestsReply) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{10}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SlowRequestsReply) GetNodeId() uint64 {
@@ -875,7 +952,7 @@ type SlowRequest struct {
 
 func (x *SlowRequest) Reset() {
 	*x = SlowRequest{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -887,7 +964,7 @@ func (x *SlowRequest) String() string {
 func (*SlowRequest) ProtoMessage() {}
 
 func (x *SlowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[11]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -900,7 +977,7 @@ func (x *SlowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SlowRequest.ProtoReflect.Descriptor instead.
 func (*SlowRequest) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{11}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SlowRequest) GetId() uint64 {
@@ -1023,7 +1100,7 @@ type Stages struct {
 
 func (x *Stages) Reset() {
 	*x = Stages{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1112,7 @@ func (x *Stages) String() string {
 func (*Stages) ProtoMessage() {}
 
 func (x *Stages) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[12]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1125,7 @@ func (x *Stages) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stages.ProtoReflect.Descriptor instead.
 func (*Stages) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{12}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Stages) GetQueueMicros() uint64 {
@@ -1103,7 +1180,7 @@ type ClientsRequest struct {
 
 func (x *ClientsRequest) Reset() {
 	*x = ClientsRequest{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1115,7 +1192,7 @@ func (x *ClientsRequest) String() string {
 func (*ClientsRequest) ProtoMessage() {}
 
 func (x *ClientsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[13]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1128,7 +1205,7 @@ func (x *ClientsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientsRequest.ProtoReflect.Descriptor instead.
 func (*ClientsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{13}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ClientsRequest) GetNodeId() uint64 {
@@ -1160,7 +1237,7 @@ type ClientsReply struct {
 
 func (x *ClientsReply) Reset() {
 	*x = ClientsReply{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1172,7 +1249,7 @@ func (x *ClientsReply) String() string {
 func (*ClientsReply) ProtoMessage() {}
 
 func (x *ClientsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[14]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1185,7 +1262,7 @@ func (x *ClientsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClientsReply.ProtoReflect.Descriptor instead.
 func (*ClientsReply) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{14}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ClientsReply) GetNodeId() uint64 {
@@ -1242,7 +1319,7 @@ type UserTraffic struct {
 
 func (x *UserTraffic) Reset() {
 	*x = UserTraffic{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1254,7 +1331,7 @@ func (x *UserTraffic) String() string {
 func (*UserTraffic) ProtoMessage() {}
 
 func (x *UserTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[15]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1267,7 +1344,7 @@ func (x *UserTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserTraffic.ProtoReflect.Descriptor instead.
 func (*UserTraffic) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{15}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UserTraffic) GetUser() string {
@@ -1363,7 +1440,7 @@ type Client struct {
 
 func (x *Client) Reset() {
 	*x = Client{}
-	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1375,7 +1452,7 @@ func (x *Client) String() string {
 func (*Client) ProtoMessage() {}
 
 func (x *Client) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_activitypb_requests_proto_msgTypes[16]
+	mi := &file_proto_activitypb_requests_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1388,7 +1465,7 @@ func (x *Client) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Client.ProtoReflect.Descriptor instead.
 func (*Client) Descriptor() ([]byte, []int) {
-	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{16}
+	return file_proto_activitypb_requests_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Client) GetId() uint64 {
@@ -1587,10 +1664,16 @@ const file_proto_activitypb_requests_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x14\n" +
 	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\fR\x03end\"V\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\"\x95\x01\n" +
 	"\fHotKeysReply\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12-\n" +
-	"\x04keys\x18\x02 \x03(\v2\x19.flotilla.activity.HotKeyR\x04keys\"\xbd\x01\n" +
+	"\x04keys\x18\x02 \x03(\v2\x19.flotilla.activity.HotKeyR\x04keys\x12=\n" +
+	"\tcontended\x18\x03 \x03(\v2\x1f.flotilla.activity.ContendedKeyR\tcontended\"\x9f\x01\n" +
+	"\fContendedKey\x12(\n" +
+	"\x03key\x18\x01 \x01(\v2\x16.flotilla.activity.KeyR\x03key\x12\x18\n" +
+	"\awaiting\x18\x02 \x01(\x01R\awaiting\x120\n" +
+	"\x14conflicts_per_second\x18\x03 \x01(\x01R\x12conflictsPerSecond\x12\x19\n" +
+	"\brange_id\x18\x04 \x01(\x04R\arangeId\"\xbd\x01\n" +
 	"\x06HotKey\x12(\n" +
 	"\x03key\x18\x01 \x01(\v2\x16.flotilla.activity.KeyR\x03key\x12(\n" +
 	"\x10reads_per_second\x18\x02 \x01(\x01R\x0ereadsPerSecond\x12*\n" +
@@ -1692,7 +1775,7 @@ func file_proto_activitypb_requests_proto_rawDescGZIP() []byte {
 	return file_proto_activitypb_requests_proto_rawDescData
 }
 
-var file_proto_activitypb_requests_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_proto_activitypb_requests_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_proto_activitypb_requests_proto_goTypes = []any{
 	(*RatesRequest)(nil),        // 0: flotilla.activity.RatesRequest
 	(*RatesReply)(nil),          // 1: flotilla.activity.RatesReply
@@ -1702,41 +1785,44 @@ var file_proto_activitypb_requests_proto_goTypes = []any{
 	(*Key)(nil),                 // 5: flotilla.activity.Key
 	(*HotKeysRequest)(nil),      // 6: flotilla.activity.HotKeysRequest
 	(*HotKeysReply)(nil),        // 7: flotilla.activity.HotKeysReply
-	(*HotKey)(nil),              // 8: flotilla.activity.HotKey
-	(*SlowRequestsRequest)(nil), // 9: flotilla.activity.SlowRequestsRequest
-	(*SlowRequestsReply)(nil),   // 10: flotilla.activity.SlowRequestsReply
-	(*SlowRequest)(nil),         // 11: flotilla.activity.SlowRequest
-	(*Stages)(nil),              // 12: flotilla.activity.Stages
-	(*ClientsRequest)(nil),      // 13: flotilla.activity.ClientsRequest
-	(*ClientsReply)(nil),        // 14: flotilla.activity.ClientsReply
-	(*UserTraffic)(nil),         // 15: flotilla.activity.UserTraffic
-	(*Client)(nil),              // 16: flotilla.activity.Client
+	(*ContendedKey)(nil),        // 8: flotilla.activity.ContendedKey
+	(*HotKey)(nil),              // 9: flotilla.activity.HotKey
+	(*SlowRequestsRequest)(nil), // 10: flotilla.activity.SlowRequestsRequest
+	(*SlowRequestsReply)(nil),   // 11: flotilla.activity.SlowRequestsReply
+	(*SlowRequest)(nil),         // 12: flotilla.activity.SlowRequest
+	(*Stages)(nil),              // 13: flotilla.activity.Stages
+	(*ClientsRequest)(nil),      // 14: flotilla.activity.ClientsRequest
+	(*ClientsReply)(nil),        // 15: flotilla.activity.ClientsReply
+	(*UserTraffic)(nil),         // 16: flotilla.activity.UserTraffic
+	(*Client)(nil),              // 17: flotilla.activity.Client
 }
 var file_proto_activitypb_requests_proto_depIdxs = []int32{
 	2,  // 0: flotilla.activity.RatesReply.intervals:type_name -> flotilla.activity.Interval
 	3,  // 1: flotilla.activity.Interval.operations:type_name -> flotilla.activity.Operation
 	4,  // 2: flotilla.activity.Interval.fsync:type_name -> flotilla.activity.Latency
 	4,  // 3: flotilla.activity.Operation.latency:type_name -> flotilla.activity.Latency
-	8,  // 4: flotilla.activity.HotKeysReply.keys:type_name -> flotilla.activity.HotKey
-	5,  // 5: flotilla.activity.HotKey.key:type_name -> flotilla.activity.Key
-	11, // 6: flotilla.activity.SlowRequestsReply.requests:type_name -> flotilla.activity.SlowRequest
-	5,  // 7: flotilla.activity.SlowRequest.key:type_name -> flotilla.activity.Key
-	12, // 8: flotilla.activity.SlowRequest.stages:type_name -> flotilla.activity.Stages
-	16, // 9: flotilla.activity.ClientsReply.clients:type_name -> flotilla.activity.Client
-	15, // 10: flotilla.activity.ClientsReply.users:type_name -> flotilla.activity.UserTraffic
-	0,  // 11: flotilla.activity.Requests.Rates:input_type -> flotilla.activity.RatesRequest
-	6,  // 12: flotilla.activity.Requests.HotKeys:input_type -> flotilla.activity.HotKeysRequest
-	9,  // 13: flotilla.activity.Requests.SlowRequests:input_type -> flotilla.activity.SlowRequestsRequest
-	13, // 14: flotilla.activity.Requests.Clients:input_type -> flotilla.activity.ClientsRequest
-	1,  // 15: flotilla.activity.Requests.Rates:output_type -> flotilla.activity.RatesReply
-	7,  // 16: flotilla.activity.Requests.HotKeys:output_type -> flotilla.activity.HotKeysReply
-	10, // 17: flotilla.activity.Requests.SlowRequests:output_type -> flotilla.activity.SlowRequestsReply
-	14, // 18: flotilla.activity.Requests.Clients:output_type -> flotilla.activity.ClientsReply
-	15, // [15:19] is the sub-list for method output_type
-	11, // [11:15] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	9,  // 4: flotilla.activity.HotKeysReply.keys:type_name -> flotilla.activity.HotKey
+	8,  // 5: flotilla.activity.HotKeysReply.contended:type_name -> flotilla.activity.ContendedKey
+	5,  // 6: flotilla.activity.ContendedKey.key:type_name -> flotilla.activity.Key
+	5,  // 7: flotilla.activity.HotKey.key:type_name -> flotilla.activity.Key
+	12, // 8: flotilla.activity.SlowRequestsReply.requests:type_name -> flotilla.activity.SlowRequest
+	5,  // 9: flotilla.activity.SlowRequest.key:type_name -> flotilla.activity.Key
+	13, // 10: flotilla.activity.SlowRequest.stages:type_name -> flotilla.activity.Stages
+	17, // 11: flotilla.activity.ClientsReply.clients:type_name -> flotilla.activity.Client
+	16, // 12: flotilla.activity.ClientsReply.users:type_name -> flotilla.activity.UserTraffic
+	0,  // 13: flotilla.activity.Requests.Rates:input_type -> flotilla.activity.RatesRequest
+	6,  // 14: flotilla.activity.Requests.HotKeys:input_type -> flotilla.activity.HotKeysRequest
+	10, // 15: flotilla.activity.Requests.SlowRequests:input_type -> flotilla.activity.SlowRequestsRequest
+	14, // 16: flotilla.activity.Requests.Clients:input_type -> flotilla.activity.ClientsRequest
+	1,  // 17: flotilla.activity.Requests.Rates:output_type -> flotilla.activity.RatesReply
+	7,  // 18: flotilla.activity.Requests.HotKeys:output_type -> flotilla.activity.HotKeysReply
+	11, // 19: flotilla.activity.Requests.SlowRequests:output_type -> flotilla.activity.SlowRequestsReply
+	15, // 20: flotilla.activity.Requests.Clients:output_type -> flotilla.activity.ClientsReply
+	17, // [17:21] is the sub-list for method output_type
+	13, // [13:17] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_proto_activitypb_requests_proto_init() }
@@ -1750,7 +1836,7 @@ func file_proto_activitypb_requests_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_activitypb_requests_proto_rawDesc), len(file_proto_activitypb_requests_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -68,6 +68,7 @@ func (p *pending) record(r *kv.Response) *kv.Response {
 		return r
 	}
 	m.count(r.Code)
+	p.noteContention(r, now)
 	if c.observer && req.Verb.Reads() || c.node || req.Verb == verbPing || redirects(r) {
 		m.others.Add(took)
 		if c.node && rec.Threshold() > 0 && took >= rec.Threshold()/reportShare {
