@@ -37,7 +37,7 @@
 //   - The architecture page explains every direct dependency.
 //   - Of the manual, the README and CONTRIBUTING.md, only the upgrade page names a release. The
 //     others describe the current one, and history belongs in the changelog.
-//   - The manual has at most maxManualWords words.
+//   - The manual has at most maxManualWords words, apart from its generated pages.
 //
 // # Exceptions
 //

@@ -10,18 +10,21 @@ import (
 	"testing"
 )
 
-// maxManualWords limits the total size of docs/, so that its growth is a decision. Before you raise
-// it, look for a fact that the manual states twice.
-const maxManualWords = 100_000
+// maxManualWords limits the written pages of docs/, so that their growth is a decision. Before you
+// raise it, look for a fact that the manual states twice.
+const maxManualWords = 79_400
+
+// generatedPages grow with the commands, flags and metrics, and are not counted.
+var generatedPages = []string{"docs/reference/cli.md", "docs/reference/flags.md", "docs/reference/metrics.md"}
 
 const upgradePage = "docs/operate/upgrades.md"
 
 func inManual(name string) bool { return strings.HasPrefix(name, "docs/") && path.Ext(name) == ".md" }
 
-// manualWords counts the words of the manual as wc does.
+// manualWords counts the words of the written pages as wc does.
 func manualWords(texts map[string]string) (words int) {
 	for name, text := range texts {
-		if inManual(name) {
+		if inManual(name) && !slices.Contains(generatedPages, name) {
 			words += len(strings.Fields(text))
 		}
 	}
@@ -32,7 +35,7 @@ func TestTheManualStaysShort(t *testing.T) {
 	t.Parallel()
 	switch words := manualWords(loadModule(t).texts); {
 	case words > maxManualWords:
-		t.Errorf("docs/ has %d words, want at most %d: replace repeats with links, and move internals to a doc.go",
+		t.Errorf("docs/ has %d written words, want at most %d: replace repeats with links, and move internals to a doc.go",
 			words, maxManualWords)
 	case words < maxManualWords/2:
 		t.Errorf("found only %d words in docs/", words)
