@@ -8,9 +8,10 @@ import (
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/client/clienttest"
 )
 
-// These tests of clienttest.Server.Advance use the fake clock, which shows that nothing waits.
+// The tests of clienttest.Server.Advance use the fake clock, which shows that nothing waits.
 
 func TestAdvanceExpiresKeysAndSessions(t *testing.T) {
 	t.Parallel()
@@ -80,4 +81,17 @@ func TestIdleClientsSeeAnAdvance(t *testing.T) {
 			t.Errorf("waited %v for the new time", waited)
 		}
 	})
+}
+
+func TestExpirePositionsEndsAWatch(t *testing.T) {
+	t.Parallel()
+	s := clienttest.Start(t, 3)
+	batches := 0
+	for _, err := range open(t, s).Watch(t.Context(), nil, nil) {
+		if batches++; batches == 1 && err == nil {
+			s.ExpirePositions()
+		} else if !errors.Is(err, client.ErrTooOld) {
+			t.Fatalf("got %v, want ErrTooOld", err)
+		}
+	}
 }

@@ -19,7 +19,8 @@
 // [Server.Stop], [Server.Leave] and [Server.Restart] stop and start nodes. [Server.Split],
 // [Server.Merge] and [Server.Transfer] change ranges and their leaders. [Server.Fates] drops,
 // refuses or disconnects individual requests, for example to test how your code handles
-// client.ErrUnknownOutcome. Nodes are numbered from 1.
+// client.ErrUnknownOutcome. [Server.ExpirePositions] makes watches fall behind. Nodes are numbered
+// from 1.
 //
 // All methods of [Server] are safe for concurrent use. Its goroutines exit when the test ends.
 package clienttest

@@ -247,6 +247,16 @@ func (s *Server) Transfer(key string, n int) {
 	s.transferLocked(s.mu.cluster.Holder(kv.UserKey(nil, []byte(key))), n)
 }
 
+// ExpirePositions makes all watches end with client.ErrTooOld, as if their readers had fallen
+// behind garbage collection. So does any watch that resumes from an earlier position.
+func (s *Server) ExpirePositions() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.tickLocked()
+	s.mu.cluster.ExpirePositions()
+	s.notifyLocked()
+}
+
 // Fates installs a function that decides the fate of each subsequent request, given the number of
 // the node that received it. Calls to the function are serialized, and it must not call the
 // Server's methods. Pass nil to serve all requests normally.

@@ -63,6 +63,7 @@ type Cluster struct {
 
 	nextRange uint64
 	index     index
+	watchable hlc.Timestamp // see ExpirePositions
 	skippedTo hlc.Timestamp // see SkipTo
 	locks     map[string]*lock
 	outcomes  map[txn]outcome

@@ -31,6 +31,16 @@ type watch struct {
 // Watches returns an empty set of watches on a node.
 func (c *Cluster) Watches(node ids.NodeID) *Watches { return &Watches{cluster: c, node: node} }
 
+// ExpirePositions makes every position so far too old for a watch. Reads are not affected.
+func (c *Cluster) ExpirePositions() {
+	for _, rg := range c.Ranges {
+		c.watchable = max(c.watchable, rg.Clock+1, c.stamps[rg.Leader]+1)
+	}
+	for _, rg := range c.Ranges {
+		rg.Clock = c.watchable
+	}
+}
+
 // Handle executes a request from the watch stream.
 func (w *Watches) Handle(r *kv.Request) {
 	switch r.Verb {
@@ -111,7 +121,7 @@ func (w *Watches) next(x *watch) *kv.Response {
 		out.Code, out.Timestamp = kv.CodeWrongRange, x.at
 		out.Descriptors = c.descriptors(x.start, x.end)
 		return out
-	case x.at < c.Oldest:
+	case x.at < max(c.Oldest, c.watchable):
 		out.Code, out.Message = kv.CodeBelowThreshold, "the requested changes have been garbage collected"
 		return out
 	}
