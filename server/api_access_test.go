@@ -105,6 +105,14 @@ func spanUses(bounds func(key []byte) (s *apipb.Span, start, end []byte)) map[st
 			_, start, end := bounds(key)
 			return firstError(c.Watch(ctx, start, end))
 		}},
+		"Progress.span": {func(ctx context.Context, c *apiClient, key []byte) error {
+			_, after := c.get("rw/own")
+			request := &apipb.ProgressRequest{Span: span(key), After: after}
+			return errOf(apipb.NewWatchKVClient(c.conn).Progress(ctx, request))
+		}, func(ctx context.Context, c *client.Client, key []byte) error {
+			_, start, end := bounds(key)
+			return firstError(c.Watch(ctx, start, end))
+		}},
 		"DeleteRange.span": {func(ctx context.Context, c *apiClient, key []byte) error {
 			return errOf(c.DeleteRange(ctx, &apipb.DeleteRangeRequest{Span: span(key)}))
 		}, func(ctx context.Context, c *client.Client, key []byte) error {

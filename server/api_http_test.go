@@ -164,7 +164,7 @@ func TestOpenAPIDescribesTheRoutes(t *testing.T) {
 			operations++
 		}
 	}
-	if operations != 12 {
+	if operations != 13 {
 		t.Errorf("%d operations are described", operations)
 	}
 }

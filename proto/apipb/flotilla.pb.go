@@ -220,7 +220,9 @@ type Row struct {
 	// The version of the write that stored the value.
 	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
 	// When the key expires, in milliseconds since the Unix epoch; 0 if it does not.
-	ExpiresMs     uint64 `protobuf:"varint,4,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
+	ExpiresMs uint64 `protobuf:"varint,4,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
+	// Set if the row is a common prefix of a read with a delimiter. It then has only a key.
+	IsPrefix      *bool `protobuf:"varint,5,opt,name=is_prefix,json=isPrefix,proto3,oneof" json:"is_prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -283,6 +285,13 @@ func (x *Row) GetExpiresMs() uint64 {
 	return 0
 }
 
+func (x *Row) GetIsPrefix() bool {
+	if x != nil && x.IsPrefix != nil {
+		return *x.IsPrefix
+	}
+	return false
+}
+
 // ReadRequest asks for at most 10,000 keys and spans. Without a snapshot, the response is strictly
 // serializable: it was the current state at some moment during the call. Its later pages have every
 // write that was acknowledged before the call. For a snapshot that has those in all keys, begin a
@@ -299,13 +308,18 @@ type ReadRequest struct {
 	Reverse bool `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	// Leaves the values empty. Those of keys, but not of spans, still count towards the 1 MiB.
 	KeysOnly bool `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Continues an earlier response, at its snapshot. Keys, spans and order must be the same.
+	// Continues an earlier response, at its snapshot. Keys, spans, order and delimiter must be the
+	// same.
 	Cursor string `protobuf:"bytes,7,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Ends the response after about this many bytes, if that is less than 1 MiB. Over HTTP, the
 	// header Flotilla-Max-Bytes does the same, and nodes that lack this field ignore it.
 	MaxBytes uint32 `protobuf:"varint,8,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	// From the response that has chosen the snapshot, if that had one.
-	ViewToken     string `protobuf:"bytes,9,opt,name=view_token,json=viewToken,proto3" json:"view_token,omitempty"`
+	ViewToken string `protobuf:"bytes,9,opt,name=view_token,json=viewToken,proto3" json:"view_token,omitempty"`
+	// Lists the spans like directories. All keys of a span that have the delimiter after its prefix
+	// become one row for each common prefix, which ends with the first such delimiter. That row counts
+	// once towards the limit, and the node skips the keys below it.
+	Delimiter     []byte `protobuf:"bytes,10,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -401,6 +415,13 @@ func (x *ReadRequest) GetViewToken() string {
 		return x.ViewToken
 	}
 	return ""
+}
+
+func (x *ReadRequest) GetDelimiter() []byte {
+	if x != nil {
+		return x.Delimiter
+	}
+	return nil
 }
 
 type ReadResponse struct {
@@ -1382,6 +1403,125 @@ func (x *WatchResponse) GetVersion() uint64 {
 	return 0
 }
 
+type ProgressRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The span of the watch.
+	Span *Span `protobuf:"bytes,1,opt,name=span,proto3" json:"span,omitempty"`
+	// A version that the watch has reached. It is required.
+	After uint64 `protobuf:"varint,2,opt,name=after,proto3" json:"after,omitempty"`
+	// The version to reach, such as that of a write. 0 means the present: every write to the span that
+	// was acknowledged before the call.
+	Until         uint64 `protobuf:"varint,3,opt,name=until,proto3" json:"until,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProgressRequest) Reset() {
+	*x = ProgressRequest{}
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProgressRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProgressRequest) ProtoMessage() {}
+
+func (x *ProgressRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProgressRequest.ProtoReflect.Descriptor instead.
+func (*ProgressRequest) Descriptor() ([]byte, []int) {
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ProgressRequest) GetSpan() *Span {
+	if x != nil {
+		return x.Span
+	}
+	return nil
+}
+
+func (x *ProgressRequest) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *ProgressRequest) GetUntil() uint64 {
+	if x != nil {
+		return x.Until
+	}
+	return 0
+}
+
+// ProgressResponse says that a watch which has reached last_change has every change up to version.
+type ProgressResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At least the request's after and until. A watch can resume after it once it has last_change.
+	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	// The version of the span's last change above after and up to version, or 0 if there is none.
+	LastChange    uint64 `protobuf:"varint,2,opt,name=last_change,json=lastChange,proto3" json:"last_change,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProgressResponse) Reset() {
+	*x = ProgressResponse{}
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProgressResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProgressResponse) ProtoMessage() {}
+
+func (x *ProgressResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProgressResponse.ProtoReflect.Descriptor instead.
+func (*ProgressResponse) Descriptor() ([]byte, []int) {
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ProgressResponse) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *ProgressResponse) GetLastChange() uint64 {
+	if x != nil {
+		return x.LastChange
+	}
+	return 0
+}
+
 // Event is a put or a deletion. The expiry of a key is a deletion.
 type Event struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -1397,7 +1537,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1409,7 +1549,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[14]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1422,7 +1562,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{14}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Event) GetKey() []byte {
@@ -1481,7 +1621,7 @@ type DeleteRangeRequest struct {
 
 func (x *DeleteRangeRequest) Reset() {
 	*x = DeleteRangeRequest{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1493,7 +1633,7 @@ func (x *DeleteRangeRequest) String() string {
 func (*DeleteRangeRequest) ProtoMessage() {}
 
 func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[15]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1506,7 +1646,7 @@ func (x *DeleteRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{15}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteRangeRequest) GetSpan() *Span {
@@ -1556,7 +1696,7 @@ type DeleteRangeResponse struct {
 
 func (x *DeleteRangeResponse) Reset() {
 	*x = DeleteRangeResponse{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1708,7 @@ func (x *DeleteRangeResponse) String() string {
 func (*DeleteRangeResponse) ProtoMessage() {}
 
 func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[16]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1721,7 @@ func (x *DeleteRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRangeResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRangeResponse) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{16}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteRangeResponse) GetDeleted() uint64 {
@@ -1610,7 +1750,7 @@ type CreateSessionRequest struct {
 
 func (x *CreateSessionRequest) Reset() {
 	*x = CreateSessionRequest{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1622,7 +1762,7 @@ func (x *CreateSessionRequest) String() string {
 func (*CreateSessionRequest) ProtoMessage() {}
 
 func (x *CreateSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[17]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1635,7 +1775,7 @@ func (x *CreateSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSessionRequest.ProtoReflect.Descriptor instead.
 func (*CreateSessionRequest) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{17}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CreateSessionRequest) GetTtlMs() uint64 {
@@ -1661,7 +1801,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[18]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1813,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[18]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1826,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{18}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SessionRequest) GetSession() uint64 {
@@ -1708,7 +1848,7 @@ type Session struct {
 
 func (x *Session) Reset() {
 	*x = Session{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[19]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1720,7 +1860,7 @@ func (x *Session) String() string {
 func (*Session) ProtoMessage() {}
 
 func (x *Session) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[19]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1733,7 +1873,7 @@ func (x *Session) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Session.ProtoReflect.Descriptor instead.
 func (*Session) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{19}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Session) GetSession() uint64 {
@@ -1760,7 +1900,7 @@ type EndSessionResponse struct {
 
 func (x *EndSessionResponse) Reset() {
 	*x = EndSessionResponse{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[20]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1772,7 +1912,7 @@ func (x *EndSessionResponse) String() string {
 func (*EndSessionResponse) ProtoMessage() {}
 
 func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[20]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1785,7 +1925,7 @@ func (x *EndSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSessionResponse.ProtoReflect.Descriptor instead.
 func (*EndSessionResponse) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{20}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *EndSessionResponse) GetFound() bool {
@@ -1821,7 +1961,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[21]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1833,7 +1973,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_apipb_flotilla_proto_msgTypes[21]
+	mi := &file_proto_apipb_flotilla_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1846,7 +1986,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{21}
+	return file_proto_apipb_flotilla_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Error) GetCode() Code {
@@ -1899,13 +2039,16 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x04Span\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x16\n" +
-	"\x06prefix\x18\x03 \x01(\fR\x06prefix\"f\n" +
+	"\x06prefix\x18\x03 \x01(\fR\x06prefix\"\x96\x01\n" +
 	"\x03Row\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x1d\n" +
 	"\n" +
-	"expires_ms\x18\x04 \x01(\x04R\texpiresMs\"\x87\x02\n" +
+	"expires_ms\x18\x04 \x01(\x04R\texpiresMs\x12 \n" +
+	"\tis_prefix\x18\x05 \x01(\bH\x00R\bisPrefix\x88\x01\x01B\f\n" +
+	"\n" +
+	"_is_prefix\"\xa5\x02\n" +
 	"\vReadRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12'\n" +
 	"\x05spans\x18\x02 \x03(\v2\x11.flotilla.v1.SpanR\x05spans\x12\x1a\n" +
@@ -1916,7 +2059,9 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x06cursor\x18\a \x01(\tR\x06cursor\x12\x1b\n" +
 	"\tmax_bytes\x18\b \x01(\rR\bmaxBytes\x12\x1d\n" +
 	"\n" +
-	"view_token\x18\t \x01(\tR\tviewToken\"\x9b\x01\n" +
+	"view_token\x18\t \x01(\tR\tviewToken\x12\x1c\n" +
+	"\tdelimiter\x18\n" +
+	" \x01(\fR\tdelimiter\"\x9b\x01\n" +
 	"\fReadResponse\x12$\n" +
 	"\x04rows\x18\x01 \x03(\v2\x10.flotilla.v1.RowR\x04rows\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\x12\x16\n" +
@@ -1983,7 +2128,15 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\"U\n" +
 	"\rWatchResponse\x12*\n" +
 	"\x06events\x18\x01 \x03(\v2\x12.flotilla.v1.EventR\x06events\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"\x82\x01\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"d\n" +
+	"\x0fProgressRequest\x12%\n" +
+	"\x04span\x18\x01 \x01(\v2\x11.flotilla.v1.SpanR\x04span\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x14\n" +
+	"\x05until\x18\x03 \x01(\x04R\x05until\"M\n" +
+	"\x10ProgressResponse\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x1f\n" +
+	"\vlast_change\x18\x02 \x01(\x04R\n" +
+	"lastChange\"\x82\x01\n" +
 	"\x05Event\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -2050,7 +2203,9 @@ const file_proto_apipb_flotilla_proto_rawDesc = "" +
 	"\n" +
 	"EndSession\x12\x1b.flotilla.v1.SessionRequest\x1a\x1f.flotilla.v1.EndSessionResponse2K\n" +
 	"\aBatchKV\x12@\n" +
-	"\x05Batch\x12\x19.flotilla.v1.BatchRequest\x1a\x1a.flotilla.v1.BatchResponse0\x01B-Z+github.com/flotilla-kv/flotilla/proto/apipbb\x06proto3"
+	"\x05Batch\x12\x19.flotilla.v1.BatchRequest\x1a\x1a.flotilla.v1.BatchResponse0\x012R\n" +
+	"\aWatchKV\x12G\n" +
+	"\bProgress\x12\x1c.flotilla.v1.ProgressRequest\x1a\x1d.flotilla.v1.ProgressResponseB-Z+github.com/flotilla-kv/flotilla/proto/apipbb\x06proto3"
 
 var (
 	file_proto_apipb_flotilla_proto_rawDescOnce sync.Once
@@ -2065,7 +2220,7 @@ func file_proto_apipb_flotilla_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_apipb_flotilla_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_apipb_flotilla_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_proto_apipb_flotilla_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_proto_apipb_flotilla_proto_goTypes = []any{
 	(Code)(0),                    // 0: flotilla.v1.Code
 	(*Span)(nil),                 // 1: flotilla.v1.Span
@@ -2082,14 +2237,16 @@ var file_proto_apipb_flotilla_proto_goTypes = []any{
 	(*BatchResult)(nil),          // 12: flotilla.v1.BatchResult
 	(*WatchRequest)(nil),         // 13: flotilla.v1.WatchRequest
 	(*WatchResponse)(nil),        // 14: flotilla.v1.WatchResponse
-	(*Event)(nil),                // 15: flotilla.v1.Event
-	(*DeleteRangeRequest)(nil),   // 16: flotilla.v1.DeleteRangeRequest
-	(*DeleteRangeResponse)(nil),  // 17: flotilla.v1.DeleteRangeResponse
-	(*CreateSessionRequest)(nil), // 18: flotilla.v1.CreateSessionRequest
-	(*SessionRequest)(nil),       // 19: flotilla.v1.SessionRequest
-	(*Session)(nil),              // 20: flotilla.v1.Session
-	(*EndSessionResponse)(nil),   // 21: flotilla.v1.EndSessionResponse
-	(*Error)(nil),                // 22: flotilla.v1.Error
+	(*ProgressRequest)(nil),      // 15: flotilla.v1.ProgressRequest
+	(*ProgressResponse)(nil),     // 16: flotilla.v1.ProgressResponse
+	(*Event)(nil),                // 17: flotilla.v1.Event
+	(*DeleteRangeRequest)(nil),   // 18: flotilla.v1.DeleteRangeRequest
+	(*DeleteRangeResponse)(nil),  // 19: flotilla.v1.DeleteRangeResponse
+	(*CreateSessionRequest)(nil), // 20: flotilla.v1.CreateSessionRequest
+	(*SessionRequest)(nil),       // 21: flotilla.v1.SessionRequest
+	(*Session)(nil),              // 22: flotilla.v1.Session
+	(*EndSessionResponse)(nil),   // 23: flotilla.v1.EndSessionResponse
+	(*Error)(nil),                // 24: flotilla.v1.Error
 }
 var file_proto_apipb_flotilla_proto_depIdxs = []int32{
 	1,  // 0: flotilla.v1.ReadRequest.spans:type_name -> flotilla.v1.Span
@@ -2103,32 +2260,35 @@ var file_proto_apipb_flotilla_proto_depIdxs = []int32{
 	12, // 8: flotilla.v1.BatchResponse.results:type_name -> flotilla.v1.BatchResult
 	4,  // 9: flotilla.v1.BatchResult.read:type_name -> flotilla.v1.ReadResponse
 	8,  // 10: flotilla.v1.BatchResult.commit:type_name -> flotilla.v1.CommitResponse
-	22, // 11: flotilla.v1.BatchResult.error:type_name -> flotilla.v1.Error
+	24, // 11: flotilla.v1.BatchResult.error:type_name -> flotilla.v1.Error
 	1,  // 12: flotilla.v1.WatchRequest.span:type_name -> flotilla.v1.Span
-	15, // 13: flotilla.v1.WatchResponse.events:type_name -> flotilla.v1.Event
-	1,  // 14: flotilla.v1.DeleteRangeRequest.span:type_name -> flotilla.v1.Span
-	0,  // 15: flotilla.v1.Error.code:type_name -> flotilla.v1.Code
-	3,  // 16: flotilla.v1.KV.Read:input_type -> flotilla.v1.ReadRequest
-	5,  // 17: flotilla.v1.KV.Commit:input_type -> flotilla.v1.CommitRequest
-	13, // 18: flotilla.v1.KV.Watch:input_type -> flotilla.v1.WatchRequest
-	16, // 19: flotilla.v1.KV.DeleteRange:input_type -> flotilla.v1.DeleteRangeRequest
-	18, // 20: flotilla.v1.KV.CreateSession:input_type -> flotilla.v1.CreateSessionRequest
-	19, // 21: flotilla.v1.KV.KeepAlive:input_type -> flotilla.v1.SessionRequest
-	19, // 22: flotilla.v1.KV.EndSession:input_type -> flotilla.v1.SessionRequest
-	9,  // 23: flotilla.v1.BatchKV.Batch:input_type -> flotilla.v1.BatchRequest
-	4,  // 24: flotilla.v1.KV.Read:output_type -> flotilla.v1.ReadResponse
-	8,  // 25: flotilla.v1.KV.Commit:output_type -> flotilla.v1.CommitResponse
-	14, // 26: flotilla.v1.KV.Watch:output_type -> flotilla.v1.WatchResponse
-	17, // 27: flotilla.v1.KV.DeleteRange:output_type -> flotilla.v1.DeleteRangeResponse
-	20, // 28: flotilla.v1.KV.CreateSession:output_type -> flotilla.v1.Session
-	20, // 29: flotilla.v1.KV.KeepAlive:output_type -> flotilla.v1.Session
-	21, // 30: flotilla.v1.KV.EndSession:output_type -> flotilla.v1.EndSessionResponse
-	11, // 31: flotilla.v1.BatchKV.Batch:output_type -> flotilla.v1.BatchResponse
-	24, // [24:32] is the sub-list for method output_type
-	16, // [16:24] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	17, // 13: flotilla.v1.WatchResponse.events:type_name -> flotilla.v1.Event
+	1,  // 14: flotilla.v1.ProgressRequest.span:type_name -> flotilla.v1.Span
+	1,  // 15: flotilla.v1.DeleteRangeRequest.span:type_name -> flotilla.v1.Span
+	0,  // 16: flotilla.v1.Error.code:type_name -> flotilla.v1.Code
+	3,  // 17: flotilla.v1.KV.Read:input_type -> flotilla.v1.ReadRequest
+	5,  // 18: flotilla.v1.KV.Commit:input_type -> flotilla.v1.CommitRequest
+	13, // 19: flotilla.v1.KV.Watch:input_type -> flotilla.v1.WatchRequest
+	18, // 20: flotilla.v1.KV.DeleteRange:input_type -> flotilla.v1.DeleteRangeRequest
+	20, // 21: flotilla.v1.KV.CreateSession:input_type -> flotilla.v1.CreateSessionRequest
+	21, // 22: flotilla.v1.KV.KeepAlive:input_type -> flotilla.v1.SessionRequest
+	21, // 23: flotilla.v1.KV.EndSession:input_type -> flotilla.v1.SessionRequest
+	9,  // 24: flotilla.v1.BatchKV.Batch:input_type -> flotilla.v1.BatchRequest
+	15, // 25: flotilla.v1.WatchKV.Progress:input_type -> flotilla.v1.ProgressRequest
+	4,  // 26: flotilla.v1.KV.Read:output_type -> flotilla.v1.ReadResponse
+	8,  // 27: flotilla.v1.KV.Commit:output_type -> flotilla.v1.CommitResponse
+	14, // 28: flotilla.v1.KV.Watch:output_type -> flotilla.v1.WatchResponse
+	19, // 29: flotilla.v1.KV.DeleteRange:output_type -> flotilla.v1.DeleteRangeResponse
+	22, // 30: flotilla.v1.KV.CreateSession:output_type -> flotilla.v1.Session
+	22, // 31: flotilla.v1.KV.KeepAlive:output_type -> flotilla.v1.Session
+	23, // 32: flotilla.v1.KV.EndSession:output_type -> flotilla.v1.EndSessionResponse
+	11, // 33: flotilla.v1.BatchKV.Batch:output_type -> flotilla.v1.BatchResponse
+	16, // 34: flotilla.v1.WatchKV.Progress:output_type -> flotilla.v1.ProgressResponse
+	26, // [26:35] is the sub-list for method output_type
+	17, // [17:26] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_proto_apipb_flotilla_proto_init() }
@@ -2136,6 +2296,7 @@ func file_proto_apipb_flotilla_proto_init() {
 	if File_proto_apipb_flotilla_proto != nil {
 		return
 	}
+	file_proto_apipb_flotilla_proto_msgTypes[1].OneofWrappers = []any{}
 	file_proto_apipb_flotilla_proto_msgTypes[3].OneofWrappers = []any{}
 	file_proto_apipb_flotilla_proto_msgTypes[5].OneofWrappers = []any{
 		(*Condition_Exists)(nil),
@@ -2167,9 +2328,9 @@ func file_proto_apipb_flotilla_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_apipb_flotilla_proto_rawDesc), len(file_proto_apipb_flotilla_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   24,
 			NumExtensions: 0,
-			NumServices:   2,
+			NumServices:   3,
 		},
 		GoTypes:           file_proto_apipb_flotilla_proto_goTypes,
 		DependencyIndexes: file_proto_apipb_flotilla_proto_depIdxs,

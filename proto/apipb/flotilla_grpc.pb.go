@@ -503,3 +503,113 @@ var BatchKV_ServiceDesc = grpc.ServiceDesc{
 	},
 	Metadata: "proto/apipb/flotilla.proto",
 }
+
+const (
+	WatchKV_Progress_FullMethodName = "/flotilla.v1.WatchKV/Progress"
+)
+
+// WatchKVClient is the client API for WatchKV service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// WatchKV has the calls that accompany a watch. It is a service of its own like BatchKV.
+type WatchKVClient interface {
+	// Progress tells a watch's reader when it is up to date, without waiting for the watch's next
+	// message. Any node can answer it, in about one round trip to the leaders of the span.
+	Progress(ctx context.Context, in *ProgressRequest, opts ...grpc.CallOption) (*ProgressResponse, error)
+}
+
+type watchKVClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewWatchKVClient(cc grpc.ClientConnInterface) WatchKVClient {
+	return &watchKVClient{cc}
+}
+
+func (c *watchKVClient) Progress(ctx context.Context, in *ProgressRequest, opts ...grpc.CallOption) (*ProgressResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ProgressResponse)
+	err := c.cc.Invoke(ctx, WatchKV_Progress_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// WatchKVServer is the server API for WatchKV service.
+// All implementations must embed UnimplementedWatchKVServer
+// for forward compatibility.
+//
+// WatchKV has the calls that accompany a watch. It is a service of its own like BatchKV.
+type WatchKVServer interface {
+	// Progress tells a watch's reader when it is up to date, without waiting for the watch's next
+	// message. Any node can answer it, in about one round trip to the leaders of the span.
+	Progress(context.Context, *ProgressRequest) (*ProgressResponse, error)
+	mustEmbedUnimplementedWatchKVServer()
+}
+
+// UnimplementedWatchKVServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedWatchKVServer struct{}
+
+func (UnimplementedWatchKVServer) Progress(context.Context, *ProgressRequest) (*ProgressResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Progress not implemented")
+}
+func (UnimplementedWatchKVServer) mustEmbedUnimplementedWatchKVServer() {}
+func (UnimplementedWatchKVServer) testEmbeddedByValue()                 {}
+
+// UnsafeWatchKVServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to WatchKVServer will
+// result in compilation errors.
+type UnsafeWatchKVServer interface {
+	mustEmbedUnimplementedWatchKVServer()
+}
+
+func RegisterWatchKVServer(s grpc.ServiceRegistrar, srv WatchKVServer) {
+	// If the following call panics, it indicates UnimplementedWatchKVServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&WatchKV_ServiceDesc, srv)
+}
+
+func _WatchKV_Progress_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ProgressRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WatchKVServer).Progress(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: WatchKV_Progress_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WatchKVServer).Progress(ctx, req.(*ProgressRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// WatchKV_ServiceDesc is the grpc.ServiceDesc for WatchKV service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var WatchKV_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "flotilla.v1.WatchKV",
+	HandlerType: (*WatchKVServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Progress",
+			Handler:    _WatchKV_Progress_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "proto/apipb/flotilla.proto",
+}

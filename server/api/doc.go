@@ -10,6 +10,7 @@
 // single-use ID in the written versions (single_use.go).
 //
 //   - read.go, commit.go, watch.go, delete_range.go, session.go: the calls
+//   - progress.go: how a watch's reader learns that it is up to date
 //   - read_snapshot.go: how a read without a snapshot gets one
 //   - batch.go, batch_shared.go, batch_decode.go: many reads and commits in one request
 //   - grpc.go, http.go, http_keys.go, http_text.go, json.go: the transports

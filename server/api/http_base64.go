@@ -9,7 +9,8 @@ import (
 // isBytesField reports whether a JSON name is that of a field with keys or values, in any message.
 func isBytesField(name []byte) bool {
 	switch string(name) {
-	case "key", "keys", "read_keys", "readKeys", "value", "put", "prefix", "start", "end":
+	case "key", "keys", "read_keys", "readKeys", "value", "put", "prefix", "start", "end",
+		"delimiter":
 		return true
 	}
 	return false

@@ -132,8 +132,9 @@ type listedRow struct {
 	KeyB64    []byte  `json:"key_b64,omitempty"`
 	Value     *string `json:"value,omitempty"`
 	ValueB64  []byte  `json:"value_b64,omitempty"`
-	Version   uint64  `json:"version,string"`
+	Version   uint64  `json:"version,string,omitempty"`
 	ExpiresMs uint64  `json:"expires_ms,string,omitempty"`
+	IsPrefix  bool    `json:"is_prefix,omitempty"`
 }
 
 func textOrBytes(b []byte) (*string, []byte) {
@@ -157,8 +158,8 @@ func (h *httpCall) list() error {
 	}
 	for i, row := range got.Rows {
 		to := &out.Rows[i]
-		to.Version, to.ExpiresMs = row.Version, row.ExpiresMs
-		if to.Key, to.KeyB64 = textOrBytes(row.Key); !request.KeysOnly {
+		to.Version, to.ExpiresMs, to.IsPrefix = row.Version, row.ExpiresMs, row.GetIsPrefix()
+		if to.Key, to.KeyB64 = textOrBytes(row.Key); !request.KeysOnly && !to.IsPrefix {
 			to.Value, to.ValueB64 = textOrBytes(row.Value)
 		}
 	}
@@ -170,12 +171,14 @@ func (h *httpCall) list() error {
 }
 
 func (h *httpCall) parseListing() (*apipb.ReadRequest, error) {
-	err := h.parseQuery("prefix", "start", "end", "limit", "reverse", "keys_only", "cursor")
+	err := h.parseQuery(
+		"prefix", "start", "end", "delimiter", "limit", "reverse", "keys_only", "cursor")
 	q := h.query
 	request := &apipb.ReadRequest{
 		Limit: defaultListLimit, Cursor: q.Get("cursor"), Spans: []*apipb.Span{{
 			Prefix: []byte(q.Get("prefix")), Start: []byte(q.Get("start")), End: []byte(q.Get("end")),
 		}},
+		Delimiter: []byte(q.Get("delimiter")),
 	}
 	if q.Has("limit") {
 		limit, invalid := strconv.ParseUint(q.Get("limit"), 10, 32)

@@ -41,7 +41,7 @@ func mayBeNull(field string, request proto.Message) bool {
 		return !deletes
 	case "span", "spans", "keys", "limit", "reverse", "keys_only", "keysOnly", "cursor", "name",
 		"max_bytes", "maxBytes", "max_read_bytes", "maxReadBytes", "retry_token", "retryToken",
-		"view_token", "viewToken":
+		"view_token", "viewToken", "delimiter":
 		return true
 	}
 	return false

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"reflect"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -48,6 +49,10 @@ func (p *page) prefetchSpans(ctx context.Context, env *meteredEnv, at hlc.Timest
 		}
 		r.SetPageBytes(max(2*room/n, minSpanBytes))
 		r.SetUser(p.user)
+		if d := p.request.Delimiter; len(d) > 0 {
+			prefix := kv.UserKey(nil, spans[i].GetPrefix())
+			r.Delimiter = &kv.Delimiter{Bytes: d, Offset: uint32(len(prefix))}
+		}
 		if p.request.Reverse {
 			r.Flags |= kv.FlagReverse
 		}
@@ -85,7 +90,8 @@ func (e *meteredEnv) takePrefetched(r *kv.Request) (_ kv.Response, ok bool) {
 	}
 	page := e.prefetched[0]
 	if q := page.request; q.Timestamp != r.Timestamp || q.Flags != r.Flags ||
-		!bytes.Equal(q.Key, r.Key) || !bytes.Equal(q.End, r.End) {
+		!bytes.Equal(q.Key, r.Key) || !bytes.Equal(q.End, r.End) ||
+		!reflect.DeepEqual(q.Delimiter, r.Delimiter) {
 		return kv.Response{}, false
 	}
 	e.prefetched = e.prefetched[1:]

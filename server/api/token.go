@@ -163,9 +163,11 @@ type position struct {
 	uncovered []kv.Check
 }
 
-// cursorPurpose ties a cursor to the keys, spans and order of its request.
+// cursorPurpose ties a cursor to the keys, spans, order and delimiter of its request.
 func cursorPurpose(r *apipb.ReadRequest) []byte {
-	return digest(&apipb.ReadRequest{Keys: r.Keys, Spans: r.Spans, Reverse: r.Reverse})
+	return digest(&apipb.ReadRequest{
+		Keys: r.Keys, Spans: r.Spans, Reverse: r.Reverse, Delimiter: r.Delimiter,
+	})
 }
 
 func (s *Server) encodeCursor(r *apipb.ReadRequest, p position) string {
@@ -203,7 +205,7 @@ func (c *call) decodeCursor(r *apipb.ReadRequest, cursor string) (position, erro
 		p.last = t.keys[0]
 	}
 	if !ok || r.Snapshot != 0 && r.Snapshot != p.snapshot {
-		return p, invalidf("the cursor was altered, or belongs to another read: send it with the keys, spans, order and snapshot of the read that returned it")
+		return p, invalidf("the cursor was altered, or belongs to another read: send it with the keys, spans, order, delimiter and snapshot of the read that returned it")
 	}
 	return p, nil
 }

@@ -37,6 +37,8 @@ type openWatch struct {
 	idle      *membudget.Watch
 	segments  atomic.Int64
 	window    watchWindow
+	send      func(client.Batch) error
+	progress  *client.Progress // nil unless it serves a Progress call
 }
 
 // watch sends changes until it fails. It never returns a response.
@@ -49,12 +51,18 @@ func (c *call) watch(r *apipb.WatchRequest) (*apipb.WatchResponse, error) {
 		return nil, err
 	}
 	defer w.close()
+	return nil, w.run(c.sendBatch)
+}
+
+// run passes each batch to send, until that or the watch fails.
+func (w *openWatch) run(send func(client.Batch) error) error {
+	w.send = send
 	for {
 		err := w.buffered.attempt(w.ctx, w.follow)
 		if cause, ok := context.Cause(w.ctx).(callError); ok {
-			return nil, cause
+			return cause
 		} else if err != nil {
-			return nil, err
+			return err
 		}
 	}
 }
@@ -141,6 +149,9 @@ func (w *openWatch) follow(ctx context.Context) error {
 
 func (w *openWatch) batches(ctx context.Context) iter.Seq2[client.Batch, error] {
 	start, end := boundsOf(w.request.Span)
+	if w.progress != nil {
+		return w.call.s.client.Watch(ctx, start, end, w.configure, client.WithProgress(w.progress))
+	}
 	return w.call.s.client.Watch(ctx, start, end, w.configure)
 }
 
@@ -164,7 +175,7 @@ func (w *openWatch) deliver(b client.Batch) error {
 	}
 	w.idle.SetExtra(int(w.segments.Load()) * segmentBytes)
 	arrived := w.call.s.env.Now()
-	if err := w.call.sendBatch(b); err != nil {
+	if err := w.send(b); err != nil {
 		return err
 	}
 	w.window.adapt(b.Events, arrived, w.call.s.env.Now())

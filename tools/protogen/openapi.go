@@ -202,6 +202,7 @@ func keyRoutes() object {
 			param("query", "limit", typed("integer"), "The most keys in this page; the default is 1,000."),
 			param("query", "reverse", flag, "Lists in descending order."),
 			param("query", "keys_only", flag, "Omits the values."),
+			param("query", "delimiter", text, "As in ReadRequest."),
 			param("query", "cursor", text, "From the previous page of the same listing."))},
 	}
 }
@@ -210,8 +211,8 @@ func listingSchema() object {
 	text, encoded := typed("string"), object{"type": "string", "format": "byte"}
 	row := describe(object{"type": "object", "properties": object{
 		"key": text, "key_b64": encoded, "value": text, "value_b64": encoded,
-		"version": text, "expires_ms": text,
-	}}, "A key or value that is not UTF-8 is in key_b64 or value_b64.")
+		"version": text, "expires_ms": text, "is_prefix": typed("boolean"),
+	}}, "A key or value that is not UTF-8 is in key_b64 or value_b64. A common prefix has is_prefix, and no value or version.")
 	return object{"type": "object", "properties": object{
 		"rows": object{"type": "array", "items": row}, "snapshot": text, "cursor": text,
 	}}
