@@ -40,7 +40,7 @@ from ._lock import AsyncElection, AsyncLeadership, AsyncLock
 from ._scan import AsyncScan
 from ._session import AsyncSession
 from ._transaction import AsyncReader, AsyncTransaction, outside_transaction
-from ._types import Batch, Event, Leader, Row
+from ._types import Batch, CommonPrefix, Event, Leader, Row
 from ._watch import AsyncWatch
 
 __all__ = [
@@ -58,6 +58,7 @@ __all__ = [
     "BatchFailed",
     "CallBatch",
     "Client",
+    "CommonPrefix",
     "ConditionFailed",
     "Conflict",
     "Election",

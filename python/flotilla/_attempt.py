@@ -11,9 +11,9 @@ from . import _clock
 from ._clusters import differ
 from ._errors import Conflict, InvalidArgument, Unavailable, VersionTooOld
 from ._runtime import Flag
-from ._scan import Scan
+from ._scan import Query, Scan
 from ._snapshot import Keeper, Snapshot
-from ._types import Json, Row, Span, encode
+from ._types import CommonPrefix, Json, Row, Span, encode
 
 
 class Attempt(Snapshot):
@@ -180,19 +180,12 @@ def _apply(key: bytes, row: Row | None, writes: list[Json]) -> Row | None:
 class MergedScan:
     """Merges a scan with the writes before its first row, and notes the part that is consumed."""
 
-    def __init__(
-        self,
-        attempt: Attempt,
-        span: Span,
-        limit: float,
-        reverse: bool,
-        keys_only: bool,
-        checked: bool,
-    ) -> None:
-        self._attempt, self._span, self._left = attempt, span, limit
-        self._reverse, self._keys_only, self._unnoted = reverse, keys_only, checked
-        self._seen = replace(span)
-        self._own: list[tuple[bytes, list[Json]]] = []  # the next is last
+    def __init__(self, attempt: Attempt, query: Query, checked: bool) -> None:
+        self._attempt, self._query, self._left = attempt, query, query.limit
+        self._unnoted = checked
+        self._seen = replace(query.span)
+        # The next is last. A common prefix has the last write of each of its keys.
+        self._own: list[tuple[bytes, list[Json]]] = []
         self._stored: Scan | None = None
         self._next_stored: Row | None = None
 
@@ -204,18 +197,24 @@ class MergedScan:
         while self._left:
             row = self._next_stored = self._next_stored or await anext(stored, None)
             if self._own and (row is None or self._is_due(self._own[-1][0], row.key)):
-                key, writes = self._own.pop()
+                key, writes = self._own[-1]
             elif row is not None:
                 key, writes = row.key, []
             else:
                 self._note(None)
                 break
-            if row is not None and row.key == key:
+            row = row if row is not None and row.key == key else None
+            listed = bool(writes and self._query.common_prefix(key))
+            # A step may be cancelled while it waits, so it consumes nothing before this.
+            exists = listed and await self._has_key(key, writes, row is not None)
+            if writes:
+                self._own.pop()
+            if row is not None:
                 self._next_stored = None
-            else:
-                row = None
             self._note(key)
-            if writes and self._keys_only:
+            if listed:
+                row = CommonPrefix(key) if exists else None
+            elif writes and self._query.keys_only:
                 row = None if "delete" in writes[-1] else Row(key, b"", 0)
             else:
                 row = _apply(key, row, writes)
@@ -226,23 +225,48 @@ class MergedScan:
 
     def _start(self) -> Scan:
         self._attempt.check_open()
+        query, own = self._query, dict[bytes, list[Json]]()
         with self._attempt.lock:
-            own = [
-                (k, compact(w)) for k, w in self._attempt.writes.items() if w and k in self._span
-            ]
-        self._own = sorted(own, reverse=not self._reverse)
+            for key, writes in self._attempt.writes.items():
+                if not writes or key not in query.span:
+                    continue
+                if common := query.common_prefix(key):
+                    own.setdefault(common, []).append(writes[-1])
+                else:
+                    own[key] = compact(writes)
+        self._own = sorted(own.items(), reverse=not query.reverse)
         limit = self._left + len(own)  # they may hide as many rows
-        return Scan(self._attempt, self._span, limit, self._reverse, self._keys_only)
+        return Scan(self._attempt, replace(query, limit=limit))
+
+    async def _has_key(self, common: bytes, writes: list[Json], is_stored: bool) -> bool:
+        """Return whether a common prefix has a key after the transaction's writes below it."""
+        if any("delete" not in write for write in writes):
+            return True
+        if not is_stored:
+            return False
+        deleted = {a2b_base64(write["key"]) for write in writes}
+        span = self._query.span.within(self._query.span_of_row(common))
+        async for row in Scan(self._attempt, Query(span, len(deleted) + 1, keys_only=True)):
+            if row.key not in deleted:
+                return True
+        return False
 
     def _is_due(self, own: bytes, stored: bytes) -> bool:
-        return own >= stored if self._reverse else own <= stored
+        return own >= stored if self._query.reverse else own <= stored
 
     def _note(self, key: bytes | None) -> None:
-        """Extend the read set up to a key, or to the end of the span."""
-        if self._reverse:
-            self._seen.start = self._span.start if key is None else key
+        """Extend the read set over a row, or to the end of the span."""
+        query = self._query
+        if key is None:
+            last = query.span
+        elif query.delimiter:
+            last = query.span.within(query.span_of_row(key))
         else:
-            self._seen.end = self._span.end if key is None else key + b"\0"
+            last = Span(key, key + b"\0")
+        if query.reverse:
+            self._seen.start = last.start
+        else:
+            self._seen.end = last.end
         if self._unnoted:
             self._unnoted = False
             self._attempt.spans.append(self._seen)

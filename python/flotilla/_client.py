@@ -20,7 +20,7 @@ from ._errors import Error, InvalidArgument, OutcomeUnknown
 from ._lock import Acquiring, AsyncElection, AsyncLock
 from ._opening import Opening
 from ._runtime import Flag, Runtime
-from ._scan import AsyncScan, check_limit
+from ._scan import AsyncScan, Query
 from ._session import AsyncSession
 from ._snapshot import MAX_ROWS, Keeper, Snapshot
 from ._tls import TLS, Path
@@ -196,6 +196,8 @@ class AsyncClient:
         *,
         start: Data = b"",
         end: Data = b"",
+        after: Data = b"",
+        delimiter: Data = b"",
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -204,12 +206,16 @@ class AsyncClient:
         """Iterate in order over the keys in [start, end) that have a prefix, from one snapshot.
 
         The bounds are full keys, which include the prefix. An empty one leaves its side open.
+        To get the next page, pass the last row's key as after.
+
+        With a delimiter, the keys that have it after the prefix are listed like directories: there
+        is one CommonPrefix for all that are the same up to the delimiter.
 
         Pages are fetched as the loop needs them. The loop may be slow: the cluster keeps the
         snapshot while the iterator exists, for up to a day or until a disk is nearly full.
         """
-        span = Span.of(prefix, start, end)
-        return AsyncScan(self._snapshot(snapshot), span, check_limit(limit), reverse, keys_only)
+        query = Query.of(prefix, start, end, after, delimiter, limit, reverse, keys_only)
+        return AsyncScan(self._snapshot(snapshot), query)
 
     async def put(
         self,

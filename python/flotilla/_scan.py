@@ -2,11 +2,12 @@
 
 import math
 from collections import deque
+from dataclasses import dataclass
 from typing import TypeVar
 
 from ._errors import InvalidArgument
 from ._snapshot import MAX_ROWS, Snapshot
-from ._types import Json, Row, Span, position_of, row_of
+from ._types import Data, Json, Row, Span, encode, position_of, row_of, to_bytes
 
 S = TypeVar("S", bound="Scan")
 
@@ -18,10 +19,64 @@ _GROWTH = 4
 _MAX_SCALE = 64
 
 
-def check_limit(limit: int | None) -> float:
-    if limit is not None and limit < 0:
-        raise InvalidArgument(f"the limit is {limit}, but must not be negative")
-    return math.inf if limit is None else limit
+@dataclass
+class Query:
+    """What a scan selects."""
+
+    span: Span
+    limit: float
+    reverse: bool = False
+    keys_only: bool = False
+    prefix: bytes = b""
+    delimiter: bytes = b""
+
+    @classmethod
+    def of(
+        cls,
+        prefix: Data,
+        start: Data,
+        end: Data,
+        after: Data,
+        delimiter: Data,
+        limit: int | None,
+        reverse: bool,
+        keys_only: bool,
+    ) -> "Query":
+        if limit is not None and limit < 0:
+            raise InvalidArgument(f"the limit is {limit}, but must not be negative")
+        prefix, after = to_bytes(prefix), to_bytes(after)
+        rows = math.inf if limit is None else limit
+        span = Span.of(prefix, start, end)
+        query = cls(span, rows, reverse, keys_only, prefix, to_bytes(delimiter))
+        if after:
+            if not after.startswith(prefix):
+                raise InvalidArgument(
+                    f"after is {after!r}, which is outside the prefix {prefix!r}: "
+                    "pass the key of the last row"
+                )
+            last = query.span_of_row(after)
+            if reverse:
+                query.span = span.within(Span(b"", last.start))
+            else:  # a common prefix may extend to the last possible key
+                query.span = span.within(Span(last.end, b"")) if last.end else Span(after, after)
+        return query
+
+    def common_prefix(self, key: bytes) -> bytes:
+        """Return the common prefix that stands for a key, or no bytes if it has a row itself."""
+        at = key.find(self.delimiter, len(self.prefix)) if self.delimiter else -1
+        return key[: at + len(self.delimiter)] if at >= 0 else b""
+
+    def span_of_row(self, key: bytes) -> Span:
+        """Return the keys that have the same row as a key."""
+        common = self.common_prefix(key)
+        return Span.of(common, b"", b"") if common else Span(key, key + b"\0")
+
+    def to_json(self) -> Json:
+        span = self.span.to_json()
+        request = {"spans": [span], "reverse": self.reverse, "keys_only": self.keys_only}
+        if self.delimiter:  # a node that lacks the field refuses it, even if it is empty
+            span["prefix"], request["delimiter"] = encode(self.prefix), encode(self.delimiter)
+        return request
 
 
 class Scan:
@@ -30,18 +85,11 @@ class Scan:
     It is no asynchronous generator, because a cancelled step would end that as if it were complete.
     """
 
-    def __init__(
-        self,
-        snapshot: Snapshot,
-        span: Span,
-        limit: float,
-        reverse: bool = False,
-        keys_only: bool = False,
-    ) -> None:
+    def __init__(self, snapshot: Snapshot, query: Query) -> None:
         self._snapshot = snapshot
-        self._request = {"spans": [span.to_json()], "reverse": reverse, "keys_only": keys_only}
+        self._request = query.to_json()
         snapshot.belongs_to(self._request)
-        self._left = limit  # rows to fetch
+        self._left = query.limit  # rows to fetch
         self._scale = 1
         self._page: deque[Json] = deque()
         self._fetching = False

@@ -13,7 +13,7 @@ from ._attempt import Attempt, MergedScan, compact, replaces
 from ._call import RetryClock
 from ._errors import Conflict, InvalidArgument, PermissionDenied, TooLarge
 from ._runtime import log
-from ._scan import check_limit
+from ._scan import Query
 from ._signals import from_handler, in_handler
 from ._snapshot import Keeper
 from ._transport import read_lane
@@ -82,15 +82,15 @@ class AsyncReader:
         *,
         start: Data = b"",
         end: Data = b"",
+        after: Data = b"",
+        delimiter: Data = b"",
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
     ) -> AsyncIterator[Row]:
         """Iterate like Client.scan. Only the part that the loop consumes can cause a conflict."""
-        span = Span.of(prefix, start, end)
-        return MergedScan(
-            self._attempt, span, check_limit(limit), reverse, keys_only, self._checked
-        )
+        query = Query.of(prefix, start, end, after, delimiter, limit, reverse, keys_only)
+        return MergedScan(self._attempt, query, self._checked)
 
 
 class AsyncTransaction(AsyncReader):

@@ -7,7 +7,7 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 from ._clusters import NO_CLUSTER
 from ._errors import InvalidArgument
@@ -78,10 +78,20 @@ class Row:
     value: bytes
     version: int
     expires: datetime | None = None
+    is_prefix: ClassVar[bool] = False
 
     def json(self) -> Any:
         """Return the value, parsed as JSON."""
         return json.loads(self.value)
+
+
+@dataclass(frozen=True)
+class CommonPrefix(Row):
+    """Stands for all keys that begin with its key, in a scan with a delimiter."""
+
+    value: bytes = b""
+    version: int = 0
+    is_prefix: ClassVar[bool] = True
 
 
 @dataclass(frozen=True)
@@ -112,6 +122,8 @@ class Leader:
 
 
 def row_of(fields: Json) -> Row:
+    if "is_prefix" in fields:
+        return CommonPrefix(a2b_base64(fields["key"]))
     expires = int(fields["expires_ms"])
     return Row(
         a2b_base64(fields["key"]),
@@ -126,6 +138,11 @@ def event_of(fields: Json) -> Event:
     return Event(row.key, None if fields["deleted"] else row.value, row.version, row.expires)
 
 
+def _prefix_end(prefix: bytes) -> bytes:
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
+
+
 @dataclass
 class Span:
     """The keys in [start, end). An empty end is unbounded."""
@@ -136,8 +153,7 @@ class Span:
     @classmethod
     def of(cls, prefix: Data, start: Data, end: Data) -> "Span":
         prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
-        stem = prefix.rstrip(b"\xff")
-        after = stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
+        after = _prefix_end(prefix)
         for name, bound in ("start", start), ("end", end):
             if bound not in (b"", after) and not bound.startswith(prefix):
                 raise InvalidArgument(
@@ -165,6 +181,11 @@ class Span:
         if bool(all_keys) == bool(prefix or start or end):
             raise InvalidArgument("give either a prefix or a bound, or only all_keys=True")
         return cls.of(prefix, start, end)
+
+    def within(self, other: "Span") -> "Span":
+        """Return the keys that are in both spans."""
+        ends = [end for end in (self.end, other.end) if end]
+        return Span(max(self.start, other.start), min(ends, default=b""))
 
     def __contains__(self, key: bytes) -> bool:
         return self.start <= key and (not self.end or key < self.end)

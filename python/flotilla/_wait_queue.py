@@ -21,7 +21,7 @@ from typing import TypeVar
 from ._clusters import differ
 from ._errors import ConditionFailed, Error, InvalidArgument, SessionEnded, VersionTooOld
 from ._runtime import Flag, log
-from ._scan import Scan
+from ._scan import Query, Scan
 from ._snapshot import Keeper, Snapshot
 from ._transaction import AsyncTransaction, Function, transact
 from ._types import Json, Row, Span, encode, row_of
@@ -119,7 +119,7 @@ class WaitQueue:
     async def waiters(self, span: Span, limit: int, reverse: bool = False) -> tuple[list[Row], int]:
         """Return the current waiters in a span, and the version of that snapshot."""
         snapshot = Snapshot(self.keeper)
-        rows = [row async for row in Scan(snapshot, span, limit, reverse)]
+        rows = [row async for row in Scan(snapshot, Query(span, limit, reverse))]
         for row in rows:
             self.ticket_of(row.key)
         return rows, snapshot.version
@@ -133,7 +133,7 @@ class WaitQueue:
         if self.is_lock:
             return self.parse(await tx.get(self.key)), False
         attempt, span = tx._attempt, Span(self.key, self.key_of(END_OF_TERMS))
-        rows = [row async for row in Scan(attempt, span, 2)]
+        rows = [row async for row in Scan(attempt, Query(span, 2))]
         row = attempt.keys[self.key] = rows.pop(0) if rows and rows[0].key == self.key else None
         tickets = self.parse(row.value if row else None)
         return tickets, not rows

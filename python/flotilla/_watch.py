@@ -7,9 +7,11 @@ import threading
 import weakref
 from typing import Any
 
+from . import _clock
 from ._call import MAX_PAUSE_SECONDS, Answer, Call, decode
 from ._connection import NetworkError
 from ._errors import InvalidArgument, Unavailable
+from ._progress import Gap, Progress
 from ._runtime import Flag, idle, log
 from ._transport import Transport
 from ._types import (
@@ -27,6 +29,8 @@ from ._types import (
 
 # A node sends a message every 5 seconds.
 _SILENCE_SECONDS = 12.0
+# Replaces an infinite timeout of a request for progress.
+_MAX_CALL_SECONDS = 86_400.0
 
 
 class _Fetch:
@@ -83,6 +87,29 @@ class AsyncWatch:
         """Return the next batch, or None if the timeout passes or the watch is closed."""
         return await self._feed.next(to_timeout(timeout))
 
+    async def request_progress(
+        self, version: int = OMITTED, *, timeout: Duration | None = None
+    ) -> int:
+        """Make the watch return a batch, perhaps without events, at or above a version.
+
+        The default is the present: every write to the watched keys that was acknowledged before
+        the call. The result is the version that the watch will reach. Any thread or task may call
+        this, and concurrent calls share their requests. The default timeout is the client's.
+        """
+        feed = self._feed
+        return await feed.request_progress(version_of("version", version), feed.deadline(timeout))
+
+    async def wait_for_progress(
+        self, version: int = OMITTED, *, timeout: Duration | None = None
+    ) -> int:
+        """Like request_progress, but also wait until the loop has come back from that batch.
+
+        What the loop maintains is then up to date. Call it from another thread or task. If the
+        timeout passes or the watch is closed, it raises Unavailable.
+        """
+        feed = self._feed
+        return await feed.wait_for_progress(version_of("version", version), feed.deadline(timeout))
+
     async def close(self) -> None:
         """End the watch."""
         self._feed.close()
@@ -110,7 +137,9 @@ class Feed:
     """A watch's state. The client and the reader refer only to this, so a watch can be freed."""
 
     def __init__(self, transport: Transport, span: Span, after: int, cluster: str) -> None:
-        self.version, self.cluster = after, cluster
+        self.cluster = cluster
+        self._streamed = after  # the version according to the stream
+        self._progress = Progress()
         self._transport, self._span = transport, span
         self._pid = os.getpid()
         self._closed = Flag()
@@ -122,7 +151,7 @@ class Feed:
     async def start(cls, transport: Transport, span: Span, after: int, cluster: str = "") -> "Feed":
         feed = cls(transport, span, after, cluster)
         stream = await feed._connect()
-        feed.version = after or int(stream.fields["version"])
+        feed._streamed = after or int(stream.fields["version"])
         transport.on_close.add(feed.close)
         if transport.closed.is_set:
             feed.close()
@@ -132,27 +161,103 @@ class Feed:
     def closed(self) -> bool:
         return self._closed.is_set
 
+    @property
+    def version(self) -> int:
+        return max(self._streamed, self._progress.returned)
+
     async def next(self, timeout: float | None, *stop: Flag) -> Batch | None:
         self._check_fork()
-        runtime = self._transport.runtime
+        runtime, progress = self._transport.runtime, self._progress
+        deadline = None if timeout is None else _clock.now() + timeout
         if self.closed:
             await idle(runtime)
+        if progress.processed < progress.returned:
+            progress.processed = progress.returned
+            progress.notify()
         while not self.closed:
-            fetch = self._fetch = self._fetch or _Fetch()
-            if not fetch.claimed.locked():
-                # In the background, no signal handler can interrupt the reading of a message.
-                runtime.spawn(functools.partial(self._run, fetch), "watch")
-            await runtime.wait(timeout, fetch.done, self._closed, *stop)
-            if not fetch.done.is_set or self.closed:
+            with progress.listening() as changed:
+                gap, version = progress.gap, self.version
+                if gap.version > progress.returned and gap.last_change <= version:
+                    return self._batch([], max(gap.version, version))
+                fetch = self._fetch = self._fetch or _Fetch()
+                if not fetch.claimed.locked():
+                    # In the background, no signal handler can interrupt the reading of a message.
+                    runtime.spawn(functools.partial(self._run, fetch), "watch")
+                left = None if deadline is None else deadline - _clock.now()
+                await runtime.wait(left, fetch.done, self._closed, changed, *stop)
+            if self.closed or not (fetch.done.is_set or changed.is_set):
                 break
-            if self._fetch is fetch:
+            if fetch.done.is_set and self._fetch is fetch:
                 if isinstance(result := fetch.result, Batch):
-                    self.version, self._fetch = result.version, None
-                    return result
+                    self._streamed, self._fetch = result.version, None
+                    return self._batch(result.events, self.version)
                 self._fetch = None
                 if result is not None:
                     raise result
         return None
+
+    def _batch(self, events: list[Event], version: int) -> Batch:
+        self._progress.returned = version
+        return Batch(events, version, position_of(self.cluster, version))
+
+    def deadline(self, timeout: Duration | None) -> float:
+        seconds = self._transport.timeout if timeout is None else to_timeout(timeout)
+        return _clock.now() + (math.inf if seconds is None else seconds)
+
+    async def request_progress(self, version: int, deadline: float) -> int:
+        """Make the watch reach a version, or the present if that is 0, and return that version."""
+        self._check_fork()
+        progress = self._progress
+        ticket = next(progress.tickets)
+        while True:
+            self._check_open()
+            if progress.gap.version < version <= self.version:
+                progress.note(Gap(version, 0))
+            with progress.listening() as changed:
+                if 0 < version <= progress.gap.version:
+                    return version
+                if not version and progress.present_at > ticket:
+                    return progress.gap.version
+                if not progress.calling.acquire(blocking=False):  # the next call may serve many
+                    await self._await_change(changed, deadline)
+                    continue
+                try:
+                    await self._find_gap(version, deadline)
+                finally:
+                    progress.calling.release()
+                    progress.notify()
+
+    async def wait_for_progress(self, version: int, deadline: float) -> int:
+        version = await self.request_progress(version, deadline)
+        while True:
+            with self._progress.listening() as changed:
+                if self._progress.processed >= version:
+                    return version
+                await self._await_change(changed, deadline)
+
+    async def _find_gap(self, until: int, deadline: float) -> None:
+        transport, progress = self._transport, self._progress
+        # A reader that is behind need not have its backlog searched again.
+        known = max(Gap(self.version, 0), progress.gap)
+        request = {"span": self._span.to_json(), "after": str(known.version), "until": str(until)}
+        ticket, timeout = next(progress.tickets), min(deadline - _clock.now(), _MAX_CALL_SECONDS)
+        found = await transport.call("progress", request, timeout=timeout, cluster=self.cluster)
+        progress.note(Gap(int(found["version"]), int(found["last_change"]) or known.last_change))
+        if not until:
+            progress.present_at = ticket
+
+    async def _await_change(self, changed: Flag, deadline: float) -> None:
+        self._check_open()
+        if (left := deadline - _clock.now()) <= 0:
+            raise Unavailable(
+                "the watch has not reached the version in time: keep its loop running, "
+                "and inside the loop, use request_progress"
+            )
+        await self._transport.runtime.wait(min(left, _MAX_CALL_SECONDS), changed, self._closed)
+
+    def _check_open(self) -> None:
+        if self.closed:
+            raise Unavailable("the watch is closed: start another, or read the keys")
 
     async def _run(self, fetch: _Fetch) -> None:
         if not fetch.claimed.acquire(blocking=False):
@@ -198,7 +303,7 @@ class Feed:
                 self._transport.clusters.note_version(self.cluster, version)
                 if events:
                     return Batch(events, version, position_of(self.cluster, version))
-                self.version = version
+                self._streamed = version
         return None
 
     async def _connect(self) -> Answer:
@@ -227,6 +332,7 @@ class Feed:
         if self._pid != os.getpid():
             self._disconnect()
             self._closed.waiters.clear()
+            self._progress.after_fork()
             self._pid, self._reading, self._fetch = os.getpid(), threading.Lock(), None
 
     def close(self) -> None:

@@ -43,6 +43,10 @@ function apply(row: Row | undefined, writes: Write[], keysOnly = false): Row | u
   return row;
 }
 
+function prefixRow(key: Key): Row {
+  return { key: data.encodeKey(key), value: "", version: "0", expires_ms: "0", is_prefix: true };
+}
+
 export class Attempt extends Snapshot {
   readonly keys = new Map<Key, Row | undefined>();
   readonly spans: Span[] = [];
@@ -154,11 +158,10 @@ export class Attempt extends Snapshot {
 
   /** Merges a scan with the writes before its first row, and notes the part that is consumed. */
   async *merge(context: Context, scan: ScanRequest, checked: boolean): AsyncGenerator<Row, void> {
-    const { span, reverse, keysOnly } = scan;
+    const { span, reverse, keysOnly, grouping } = scan;
     const precedes = (a: Key, b: Key): boolean => (reverse ? a > b : a < b);
-    const own = this.writesIn(span)
-      .map(([key, writes]) => ({ key, writes: compact(writes) }))
-      .sort((a, b) => (precedes(a.key, b.key) ? 1 : -1)); // the next is last
+    const own = this.#writesByRow(scan);
+    own.sort((a, b) => (precedes(a.key, b.key) ? 1 : -1)); // the next is last
     // The writes may hide as many rows.
     const stored = this.scan(context, { ...scan, limit: scan.limit + own.length });
     const seen = { ...span };
@@ -172,17 +175,47 @@ export class Attempt extends Snapshot {
       const ownKey = own.at(-1)?.key;
       const ownIsNext = ownKey !== undefined && (rowKey === undefined || !precedes(rowKey, ownKey));
       const key = ownIsNext ? ownKey : rowKey;
-      if (reverse) seen.start = key ?? span.start;
-      else seen.end = key === undefined ? span.end : `${key}\0`;
+      const last = key === undefined ? span : data.spanOfRow(key, grouping, span);
+      if (reverse) seen.start = last.start;
+      else seen.end = last.end;
       if (key === undefined) return;
       if (key === rowKey) next = undefined;
       else row = undefined;
-      if (ownIsNext) row = apply(row, own.pop()?.writes ?? [], keysOnly);
+      if (ownIsNext) {
+        const writes = own.pop()?.writes ?? [];
+        if (data.commonPrefix(key, grouping) === "") row = apply(row, writes, keysOnly);
+        else if (writes.some((write) => !write.delete)) row = prefixRow(key);
+        else if (row && !(await this.#outlasts(context, last, writes))) row = undefined;
+      }
       if (row) {
         left--;
         yield row;
       }
     }
+  }
+
+  /** Returns the writes of each row. A common prefix has the last write of each of its keys. */
+  #writesByRow({ span, grouping }: ScanRequest): { key: Key; writes: Write[] }[] {
+    const rows = Map.groupBy(
+      this.writesIn(span),
+      ([key]) => data.commonPrefix(key, grouping) || key,
+    );
+    return Array.from(rows, ([key, written]) => {
+      const isPrefix = data.commonPrefix(key, grouping) !== "";
+      return {
+        key,
+        writes: written.flatMap(([, all]) => (isPrefix ? all.slice(-1) : compact(all))),
+      };
+    });
+  }
+
+  /** Reports whether a span has a key that none of some deletions removes. */
+  async #outlasts(context: Context, span: Span, deletions: Write[]): Promise<boolean> {
+    const deleted = new Set(deletions.map((write) => write.key));
+    for await (const row of this.scan(context, { span, limit: deleted.size + 1, keysOnly: true })) {
+      if (!deleted.has(row.key)) return true;
+    }
+    return false;
   }
 
   /** Ends the function's use of the attempt. */

@@ -18,6 +18,7 @@ import {
   spanToDelete,
 } from "./options.js";
 import { decodePosition } from "./position.js";
+import { Progress } from "./progress.js";
 import { Retrier } from "./retry.js";
 import { Route } from "./route.js";
 import { Session } from "./session.js";
@@ -249,24 +250,30 @@ export class Client {
    * Yields every change to the keys with a prefix, once and in order. It starts with the loop, and
    * resumes after any failure of a node. Leaving the loop or closing the client ends it.
    */
-  watch(
-    prefix: Data,
-    options: types.WatchOptions = {},
-  ): AsyncIterableIterator<types.WatchBatch<JsonRow>> {
+  watch(prefix: Data, options: types.WatchOptions = {}): types.Watch {
     checkOptions(options, accepted.watch);
     const span = toSpan(prefix, options);
     if (!span) throw new InvalidArgument("the watch can have no keys: start must be below end");
-    const { after, afterVersion = 0n, progress = false } = options;
+    const { after, afterVersion = 0n, progress: all = false } = options;
     if (after && afterVersion) throw new InvalidArgument("give only one of after and afterVersion");
     const from = after
       ? decodePosition(after)
       : { version: afterVersion, cluster: this.#transport.route.origin(afterVersion) };
-    return closable(
-      this.#transport,
-      this.#contextOf(options).scope,
-      (scope) => watch(this.#transport, scope, span, from),
-      (batch) => progress || batch.events.length > 0,
+    const { scope } = this.#contextOf(options);
+    const progress = new Progress(this.#transport, span, from);
+    const batches = closable(this.#transport, scope, (scope) =>
+      progress.select(watch(this.#transport, scope, span, from, progress), all),
     );
+    const method =
+      (name: "request" | "wait") =>
+      async (given: types.ProgressOptions = {}): Promise<bigint> => {
+        checkOptions(given, accepted.progress);
+        return progress[name](within(scope, given.signal), given.version ?? 0n);
+      };
+    return Object.assign(batches, {
+      requestProgress: method("request"),
+      waitForProgress: method("wait"),
+    });
   }
 
   /**

@@ -78,11 +78,43 @@ function prefixEnd(prefix: Key): Key {
   return last < 0 ? "" : prefix.slice(0, last) + String.fromCharCode(prefix.charCodeAt(last) + 1);
 }
 
+/** The prefix and the delimiter of a scan that lists keys like directories. */
+export interface Grouping {
+  prefix: Key;
+  delimiter: Key;
+}
+
+export function toGrouping(prefix: Data, { delimiter }: ScanOptions): Grouping | undefined {
+  if (!delimiter?.length) return undefined;
+  return {
+    prefix: toBuffer(prefix, "the prefix").toString("latin1"),
+    delimiter: toKey(delimiter, "the delimiter"),
+  };
+}
+
+/** Returns the common prefix that stands for a key, or "" if the key has a row of its own. */
+export function commonPrefix(key: Key, grouping: Grouping | undefined): Key {
+  if (!grouping) return "";
+  const at = key.indexOf(grouping.delimiter, grouping.prefix.length);
+  return at < 0 ? "" : key.slice(0, at + grouping.delimiter.length);
+}
+
+/** Returns the keys of a span that have the same row as a key. */
+export function spanOfRow(key: Key, grouping: Grouping | undefined, within?: Span): Span {
+  const common = commonPrefix(key, grouping);
+  if (common === "") return spanOfKey(key);
+  const span = { start: common, end: prefixEnd(common) };
+  if (within && within.start > span.start) span.start = within.start;
+  if (within?.end && (span.end === "" || within.end < span.end)) span.end = within.end;
+  return span;
+}
+
 /** Returns the span that a prefix and its bounds select, or undefined if that can have no key. */
 export function toSpan(
   data: Data,
   { start, end }: Bounds,
   { after, reverse }: ScanOptions = {},
+  grouping?: Grouping,
 ): Span | undefined {
   const prefix = toBuffer(data, "the prefix").toString("latin1");
   const span = { start: prefix, end: prefixEnd(prefix) };
@@ -97,10 +129,12 @@ export function toSpan(
     return key;
   };
   const [from, to, last] = [bound(start, "start"), bound(end, "end"), bound(after, "after")];
-  for (const key of [from, last && !reverse ? `${last}\0` : ""]) {
+  const passed = last === "" ? undefined : spanOfRow(last, grouping);
+  if (passed?.end === "" && !reverse) return undefined; // it extends to the last possible key
+  for (const key of [from, passed && !reverse ? passed.end : ""]) {
     if (key > span.start) span.start = key;
   }
-  for (const key of [to, reverse ? last : ""]) {
+  for (const key of [to, passed && reverse ? passed.start : ""]) {
     if (key !== "" && (span.end === "" || key < span.end)) span.end = key;
   }
   return contains(span, span.start) ? span : undefined;
@@ -143,7 +177,8 @@ class DecodedRow implements JsonRow {
 }
 
 export function decodeRow(row: wire.Row): JsonRow {
-  return new DecodedRow(row);
+  const decoded = new DecodedRow(row);
+  return row.is_prefix ? Object.assign(decoded, { isPrefix: true }) : decoded;
 }
 
 export function decodeEvent(event: wire.Row & { deleted: boolean }): WatchEvent & JsonRow {

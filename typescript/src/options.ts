@@ -54,6 +54,7 @@ const bounds = { signal, start: data, end: nonEmpty };
 const scan = {
   ...bounds,
   after: checkedLater, // the first page has none
+  delimiter: optional(data),
   limit: optional(count),
   reverse: optionalFlag,
   keysOnly: optionalFlag,
@@ -96,6 +97,7 @@ export const accepted = {
     afterVersion: version,
     progress: optionalFlag,
   } satisfies Checks<types.WatchOptions>,
+  progress: { signal, version } satisfies Checks<types.ProgressOptions>,
   session: {
     signal,
     ttlMs: sessionTtl,

@@ -1,6 +1,6 @@
 // Reads at one version, and what protects that from garbage collection while they are slow.
 
-import { encodeKey, encodeSpan, type Key, type Span, spanOfKey } from "./data.js";
+import { encodeKey, encodeSpan, type Grouping, type Key, type Span, spanOfKey } from "./data.js";
 import { InvalidArgument } from "./errors.js";
 import { encodePosition } from "./position.js";
 import type { Context, Transport } from "./transport.js";
@@ -86,6 +86,7 @@ export interface ScanRequest {
   limit: number;
   reverse?: boolean | undefined;
   keysOnly?: boolean | undefined;
+  grouping?: Grouping | undefined;
 }
 
 /** Reads at one version. If that is 0, the first read chooses it. */
@@ -154,8 +155,12 @@ export class Snapshot {
 
   /** Yields the rows of a span, and fetches each page when it is needed. */
   async *scan(context: Context, scan: ScanRequest): AsyncGenerator<Row, void> {
-    const { span, reverse, keysOnly } = scan;
+    const { span, reverse, keysOnly, grouping } = scan;
     const request: ReadRequest = { spans: [encodeSpan(span)], reverse, keys_only: keysOnly };
+    if (grouping) {
+      request.spans = [{ ...encodeSpan(span), prefix: encodeKey(grouping.prefix) }];
+      request.delimiter = encodeKey(grouping.delimiter);
+    }
     try {
       for (let [left, scale] = [scan.limit, 1]; left > 0; scale *= pageGrowth) {
         scale = Math.min(scale, maxPageScale);

@@ -1,7 +1,7 @@
 // What the function of a transaction or a view gets.
 
 import type { Attempt } from "./attempt.js";
-import { decodeKey, decodeRow, type Key, toKey, toKeys, toSpan } from "./data.js";
+import { decodeKey, decodeRow, type Key, toGrouping, toKey, toKeys, toSpan } from "./data.js";
 import { InvalidArgument, TooLarge, Unavailable } from "./errors.js";
 import * as options from "./options.js";
 import { accepted, checkOptions, checkResult } from "./options.js";
@@ -21,11 +21,13 @@ export function iterate(
   given: types.ScanOptions,
   scan: (request: ScanRequest) => AsyncIterable<wire.Row>,
 ): AsyncIterableIterator<JsonRow> {
-  const span = toSpan(prefix, given, given);
+  const grouping = toGrouping(prefix, given);
+  const span = toSpan(prefix, given, given, grouping);
   const { limit = Infinity, reverse, keysOnly } = given;
   return (async function* () {
-    if (span)
-      for await (const row of scan({ span, limit, reverse, keysOnly })) yield decodeRow(row);
+    if (!span) return;
+    for await (const row of scan({ span, limit, reverse, keysOnly, grouping }))
+      yield decodeRow(row);
   })();
 }
 

@@ -41,8 +41,13 @@ export interface Bounds extends CallOptions {
 }
 
 export interface ScanOptions extends Bounds {
-  /** Continues after this key, in the direction of the scan. */
+  /** Continues after the row with this key, in the direction of the scan. */
   after?: Data | undefined;
+  /**
+   * Lists keys like directories. Those that have the delimiter after the prefix become one row with
+   * `isPrefix` for each common prefix, which ends with the first such delimiter.
+   */
+  delimiter?: Data | undefined;
   limit?: number | undefined;
   reverse?: boolean | undefined;
   /** Leaves the values empty. */
@@ -129,6 +134,8 @@ export interface Row {
   /** The version of the write that stored the value, or 0n for a transaction's own write. */
   readonly version: bigint;
   readonly expires: Date | undefined;
+  /** Set if the row is a common prefix of a scan with a `delimiter`. It then has only a key. */
+  readonly isPrefix?: boolean;
   /** Decodes the value as UTF-8. */
   text(): string;
   /** Decodes the key as UTF-8. */
@@ -155,6 +162,29 @@ export interface WatchBatch<R extends Row = Row> {
   readonly version: bigint;
   /** An opaque string. A new watch can resume `after` it, also in another process. */
   readonly position: string;
+}
+
+export interface ProgressOptions extends CallOptions {
+  /**
+   * The version to reach, such as that of a write. The default is the present: every write to the
+   * watched keys that was acknowledged before the call.
+   */
+  version?: bigint;
+}
+
+/** The batches of a watch. */
+export interface Watch extends AsyncIterableIterator<WatchBatch<JsonRow>> {
+  /**
+   * Makes the watch yield a batch, perhaps without events, at or above a version, and returns that
+   * version. Concurrent calls share their requests.
+   */
+  requestProgress(options?: ProgressOptions): Promise<bigint>;
+  /**
+   * Like `requestProgress`, but also waits until the loop has come back from that batch. What the
+   * loop maintains is then up to date. Call it outside the loop. It fails with `Unavailable` after
+   * the client's timeout, or if the watch has ended.
+   */
+  waitForProgress(options?: ProgressOptions): Promise<bigint>;
 }
 
 /** The rows of a scan. */

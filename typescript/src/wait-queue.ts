@@ -263,7 +263,8 @@ export class WaitQueue {
     const timer = after(ms, () => timeout.abort());
     try {
       const { transport } = this.retrier.keeper;
-      for await (const { events } of watch(transport, [...scope, timeout.signal], span, from)) {
+      const batches = watch(transport, [...scope, timeout.signal], span, { ...from });
+      for await (const { events } of batches) {
         if (events.length > 0) return;
       }
     } catch (error) {

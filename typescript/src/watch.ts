@@ -5,6 +5,7 @@ import { FlotillaError, Unavailable } from "./errors.js";
 import type { Exchange, Listener } from "./exchange.js";
 import { Failure } from "./failure.js";
 import { encodePosition, type Position } from "./position.js";
+import type { Progress } from "./progress.js";
 import { differ } from "./route.js";
 import { Queue } from "./semaphore.js";
 import type { Transport } from "./transport.js";
@@ -20,7 +21,7 @@ type Item = Responses["watch"] | Failure | FlotillaError;
 /** The messages of one connection. It reads only while the loop waits, which bounds its memory. */
 class Stream implements Listener {
   readonly #items = new Queue<Item>();
-  #wake: ((item: Item) => void) | undefined;
+  #wake: ((item: Item | undefined) => void) | undefined;
 
   message(message: Responses["watch"]): void {
     this.#push(message);
@@ -38,11 +39,16 @@ class Stream implements Listener {
     this.#push(new Failure(`no message for ${silenceMs} ms`));
   }
 
-  async next(scope: Scope, exchange: Exchange): Promise<Item> {
+  /** Makes a waiting `next` return undefined. */
+  interrupt(): void {
+    this.#wake?.(undefined);
+  }
+
+  async next(scope: Scope, exchange: Exchange): Promise<Item | undefined> {
     throwIfAborted(scope);
     return (
       this.#items.shift() ??
-      waitFor<Item>(scope, (done) => {
+      waitFor<Item | undefined>(scope, (done) => {
         this.#wake = done;
         exchange.resume();
         return () => {
@@ -63,20 +69,26 @@ function batchOf(events: WatchBatch<JsonRow>["events"], at: Position): WatchBatc
   return { events, version: at.version, position: encodePosition(at) };
 }
 
+/** A request for progress may have taken the position beyond the stream. */
+function advance(position: Position, version: bigint): void {
+  if (version > position.version) position.version = version;
+}
+
 /**
  * Yields a batch at the start, and one whenever the version advances. Once it has started, it
- * outlasts any outage.
+ * outlasts any outage. It advances `position`.
  */
 export async function* watch(
   transport: Transport,
   scope: Scope,
   span: Span,
-  from: Position,
+  position: Position,
+  progress?: Progress,
 ): AsyncGenerator<WatchBatch<JsonRow>, void> {
   const { route } = transport;
-  const position = { ...from };
   for (let [started, failures] = [false, 0]; ; failures++) {
     const stream = new Stream();
+    if (progress) progress.onGap = () => stream.interrupt();
     const request = { span: encodeSpan(span), after: String(position.version) };
     const options = { stream, cluster: position.cluster };
     const answer = await transport
@@ -96,7 +108,7 @@ export async function* watch(
         route.noteVersion(position.cluster, BigInt(message.version));
         if (!started) yield batchOf([], position);
         started = true;
-        if (yield* follow(transport, scope, stream, exchange, position)) failures = 0;
+        if (yield* follow(transport, scope, stream, exchange, position, progress)) failures = 0;
       } finally {
         unlisten();
         exchange.cancel();
@@ -114,10 +126,17 @@ async function* follow(
   stream: Stream,
   exchange: Exchange,
   position: Position,
+  progress: Progress | undefined,
 ): AsyncGenerator<WatchBatch<JsonRow>, boolean> {
   let events: WatchBatch<JsonRow>["events"] = [];
   for (let advanced = false; ;) {
+    while (progress?.due) {
+      throwIfAborted(scope);
+      advance(position, progress.due);
+      yield batchOf([], position);
+    }
     const item = await stream.next(scope, exchange);
+    if (!item) continue;
     if (item instanceof FlotillaError && !isTransient(item)) throw item;
     if (item instanceof Error) {
       exchange.noteFailure(item, true);
@@ -127,7 +146,7 @@ async function* follow(
     if (differ(exchange.cluster, route.cluster)) return advanced;
     for (const event of item.events) events.push(decodeEvent(event));
     if (item.version === "0") continue; // the batch has more events
-    position.version = BigInt(item.version);
+    advance(position, BigInt(item.version));
     route.noteVersion(position.cluster, position.version);
     yield batchOf(events, position);
     [events, advanced] = [[], true];
@@ -142,13 +161,12 @@ export function closable<T>(
   { closed }: Transport,
   scope: Scope,
   open: (scope: Scope) => AsyncIterable<T>,
-  keep: (item: T) => boolean = () => true,
 ): AsyncIterableIterator<T> {
   const left = new AbortController();
   const items = (async function* () {
     throwIfAborted(closed);
     try {
-      for await (const item of open([...scope, left.signal])) if (keep(item)) yield item;
+      yield* open([...scope, left.signal]);
     } catch (error) {
       const isReason = (signal: AbortSignal): boolean => signal.aborted && signal.reason === error;
       if (![...closed, left.signal].some(isReason)) throw error;

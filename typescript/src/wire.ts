@@ -5,6 +5,7 @@ import * as errors from "./errors.js";
 export interface Span {
   start: string;
   end: string;
+  prefix?: string;
 }
 
 export interface Row {
@@ -12,6 +13,7 @@ export interface Row {
   value: string;
   version: string;
   expires_ms: string;
+  is_prefix?: true;
 }
 
 export interface ReadRequest {
@@ -23,6 +25,7 @@ export interface ReadRequest {
   keys_only?: boolean;
   cursor?: string;
   view_token?: string;
+  delimiter?: string;
 }
 
 export interface Condition {
@@ -55,7 +58,7 @@ export interface CommitRequest {
 }
 
 export interface DeleteRangeRequest {
-  span?: Partial<Span> & { prefix?: string };
+  span?: Partial<Span>;
   all?: true;
   to_end?: true;
   snapshot?: string;
@@ -83,6 +86,7 @@ export interface Responses {
   commit: { version: string };
   batch: { results: BatchResult[] };
   watch: { events: (Row & { deleted: boolean })[]; version: string };
+  progress: { version: string; last_change: string };
   "delete-range": { deleted: string };
   "create-session": { session: string };
   "keep-alive": { session: string };
@@ -97,6 +101,7 @@ export const requiredField: { [P in Path]: keyof Responses[P] } = {
   commit: "version",
   batch: "results",
   watch: "events",
+  progress: "last_change",
   "delete-range": "deleted",
   "create-session": "session",
   "keep-alive": "session",

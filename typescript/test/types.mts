@@ -41,6 +41,10 @@ export async function main(): Promise<bigint> {
   for await (const { events } of db.watch("k", { after })) events[0]?.json();
   for await (const { position } of db.watch("k", { after: db.scan("k").position })) position.at(0);
   for await (const { events, version } of db.watch("k")) if (events[0]?.deleted) return version;
+  for await (const row of db.scan("a/", { delimiter: "/" })) if (row.isPrefix) row.keyText();
+  const reached: bigint = await db.watch("k").waitForProgress({ version: committed });
+  // @ts-expect-error A position is not a version.
+  await db.watch("k").requestProgress({ version: after || reached });
   return db.withLock("lock", (lock) =>
     db.transact(async (tx) => {
       await Promise.all([lock.check(tx), first(tx, lock.signal)]);
