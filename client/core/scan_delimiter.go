@@ -77,19 +77,25 @@ func (op *operation) passPrefix(rows []kv.KeyValue) {
 	}
 }
 
-// expectsToPass reports whether a round will probably not need the keys of a range: they all have
-// one common prefix, whose first keys an earlier request of the round reads.
+// expectsToPass reports whether a round will probably not need the keys of a range: they have one
+// common prefix, and so have all those of the round's last request. The exception is a round that
+// begins within the prefix, whose earlier ranges may have been empty.
 func (op *operation) expectsToPass(key, end []byte) bool {
 	prefix := op.page.req.Delimiter.CommonPrefix(key)
-	if prefix == nil {
+	if prefix == nil || len(op.pending) == 0 {
 		return false
 	}
-	past := kv.PrefixEnd(prefix)
+	last, past := &op.pending[len(op.pending)-1].req, kv.PrefixEnd(prefix)
+	return bytes.HasPrefix(last.Key, prefix) && bytes.Compare(maxKey(end, last.End), past) <= 0 &&
+		!op.entered(prefix, past)
+}
+
+// entered reports whether the scan has passed the near bound of a span.
+func (op *operation) entered(key, end []byte) bool {
 	if op.page.reverse() {
-		return bytes.Compare(end, past) < 0 && bytes.Compare(past, op.end) <= 0
+		return bytes.Compare(op.end, end) < 0
 	}
-	return bytes.Compare(end, past) <= 0 && len(prefix) < len(key) &&
-		bytes.Compare(op.start, prefix) <= 0
+	return bytes.Compare(op.start, key) > 0
 }
 
 // dropPassed abandons the pending requests whose keys the scan has passed. It reports whether the
