@@ -17,9 +17,7 @@ import (
 )
 
 func scanCommand(a *cli.App) *cobra.Command {
-	var s cli.SpanFlags
-	var limit int
-	var reverse, keysOnly bool
+	var s cli.ScanFlags
 	var as cli.ReadTimeFlags
 	cmd := &cobra.Command{
 		Use:        "scan [PREFIX]",
@@ -29,38 +27,29 @@ func scanCommand(a *cli.App) *cobra.Command {
 Tabs, newlines and backslashes in the data are escaped as \t, \n and \\.
 
 With -o json, each line is an object with key, value and version, or key_b64 and value_b64 for
-binary data. It also has key_hex, the form that --hex accepts. The version is a string.`,
+binary data. It also has key_hex, the form that --hex accepts. The version is a string.
+
+With --delimiter, the keys that have the delimiter after PREFIX are printed as one common prefix
+each, without a tab, or with is_prefix in JSON. It counts as one key, however many are below it.`,
 		Example: `  flotilla kv scan user/ --limit 10
   flotilla kv scan --start a --end b --reverse -o json
+  flotilla kv scan photos/ --delimiter / --limit 100 --start-after photos/2019/
   flotilla kv scan user/ --at 09:30      # as it was this morning`,
 		Args: cli.RangeArgs(0, 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := s.Argument(args); err != nil {
-				return err
-			}
-			start, end, _, err := s.Bounds()
+			start, end, opts, err := s.Scan(args)
 			if err != nil {
 				return err
-			}
-			if limit < 0 {
-				return cli.Usagef("--limit %d: the limit must not be negative", limit)
 			}
 			asOf, err := as.Options(time.Now())
 			if err != nil {
 				return err
 			}
-			opts := []client.ScanOption{client.WithLimit(limit)}
 			for _, o := range asOf {
 				opts = append(opts, o)
 			}
-			if reverse {
-				opts = append(opts, client.Reverse())
-			}
-			if keysOnly {
-				opts = append(opts, client.KeysOnly())
-			}
 			format := escapeForTerminal(a, kvfile.WriteTSV)
-			if keysOnly {
+			if s.KeysOnly {
 				format = escapeForTerminal(a, kvfile.WriteKey)
 			}
 			if a.IsJSON() {
@@ -75,10 +64,7 @@ binary data. It also has key_hex, the form that --hex accepts. The version is a 
 			return err
 		},
 	}
-	s.Register(cmd, "")
-	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to print (0: no limit)")
-	cmd.Flags().BoolVar(&reverse, "reverse", false, "print in descending key order")
-	cmd.Flags().BoolVar(&keysOnly, "keys-only", false, "print only the keys")
+	s.Register(cmd)
 	as.Register(cmd)
 	return cmd
 }

@@ -31,6 +31,9 @@ type RowWriter func(w *bufio.Writer, row client.KeyValue) error
 
 // WriteTSV writes a row in the tsv format.
 func WriteTSV(w *bufio.Writer, row client.KeyValue) error {
+	if row.IsPrefix {
+		return WriteKey(w, row)
+	}
 	writeEscaped(w, row.Key)
 	_ = w.WriteByte('\t') // bufio.Writer errors are sticky
 	writeEscaped(w, row.Value)
@@ -128,7 +131,7 @@ func WriteJSON(w *bufio.Writer, row client.KeyValue) error {
 // WriteVersioned writes a row as JSON, with its version and hex key.
 func WriteVersioned(w *bufio.Writer, row client.KeyValue) error {
 	r := NewRecord(row.Key, row.Value, row.Version)
-	r.Expires.Time = row.Expires
+	r.Expires.Time, r.IsPrefix = row.Expires, row.IsPrefix
 	return EncodeRecord(w, r)
 }
 

@@ -15,7 +15,8 @@ type Record struct {
 	Version  client.Version `json:"version,omitempty,string"`
 	KeyHex   *string        `json:"key_hex,omitempty"`
 	Expires  Expiry         `json:"expires,omitzero"`
-	Deleted  bool           `json:"deleted,omitempty"` // set only by kv watch
+	IsPrefix bool           `json:"is_prefix,omitempty"` // set only by a scan with a delimiter
+	Deleted  bool           `json:"deleted,omitempty"`   // set only by kv watch
 	// After is the --after value that resumes a watch from this point. It is before Version if
 	// more changes with the same version follow, so that resuming does not skip them.
 	After client.Position `json:"after,omitempty"`

@@ -120,6 +120,23 @@ func TestScanAndDeleteSpans(t *testing.T) {
 		"z\nuser/3\n" {
 		t.Errorf("scan --reverse: %q", out)
 	}
+	for args, want := range map[string]string{
+		"--delimiter /": "a\tv\\ta\nuser/\nz\tv\\tz\n",
+		"--delimiter / --keys-only --start-after user/":        "z\n",
+		"--delimiter / --keys-only --reverse --limit 2":        "z\nuser/\n",
+		"user/ --delimiter / --keys-only --start-after user/1": "user/2\nuser/3\n",
+		"75 --hex --delimiter 2f":                              "757365722f\n",
+		"u --delimiter / -o json":                              `{"key":"user/","key_hex":"757365722f","is_prefix":true}` + "\n",
+	} {
+		if out := s.want(cli.ExitOK, "", strings.Fields("kv scan "+args)...); out != want {
+			t.Errorf("scan %s: %q, want %q", args, out, want)
+		}
+	}
+	script := "put b/1 v\ndel user/1 user/2 user/3\nscan --delimiter / --keys-only\nput user/3 v\ndel b/1\n"
+	if out := s.want(cli.ExitOK, script, "txn"); out != "a\nb/\nz\n" {
+		t.Errorf("a listing in a transaction: %q", out)
+	}
+	s.want(cli.ExitUsage, "", "kv", "scan", "--delimiter", "")
 	s.want(cli.ExitUsage, "", "kv", "del")
 	s.want(cli.ExitOK, "", "kv", "del", "--prefix", "user/")
 	if out := s.want(cli.ExitOK, "", "kv", "scan", "--keys-only"); out != "a\nz\n" {

@@ -165,7 +165,7 @@ var (
 	// bareFlag matches a flag whose value, if it has one, is the next word.
 	bareFlag = regexp.MustCompile(`^(-[a-z]|--[a-z][^=]*)$`)
 	// dataFlag matches a flag whose value is a key or a value.
-	dataFlag = regexp.MustCompile(`^--(prefix|start|end|if-value)$`)
+	dataFlag = regexp.MustCompile(`^--(prefix|start|start-after|end|delimiter|if-value)$`)
 	// notAKey matches the comments, separators and quotes of other languages.
 	notAKey = regexp.MustCompile(`^(#|//|/\*|[“‘—]|(&&|\|\|?|>>?)$)|[;#]$|\x{a0}#`)
 )

@@ -22,9 +22,9 @@ type Step struct {
 	hex        bool // keys are printed in hex
 	expiry     []client.CompareOption
 
-	end               []byte // of a scan, which starts at key
-	limit             uint32
-	reverse, keysOnly bool
+	end      []byte // of a scan, which starts at key
+	options  []client.ScanOption
+	keysOnly bool
 
 	conditions  []condition // all must hold
 	then        []Step

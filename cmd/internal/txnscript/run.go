@@ -74,14 +74,7 @@ func (t *transaction) step(s *Step) error {
 }
 
 func (t *transaction) scan(s *Step) error {
-	opts := []client.ScanOption{client.WithLimit(int(s.limit))}
-	if s.reverse {
-		opts = append(opts, client.Reverse())
-	}
-	if s.keysOnly {
-		opts = append(opts, client.KeysOnly())
-	}
-	for row, err := range t.tx.Scan(s.key, s.end, opts...) {
+	for row, err := range t.tx.Scan(s.key, s.end, s.options...) {
 		if err == nil {
 			err = t.read(Row{KeyValue: row, Scanned: true, Hex: s.hex, KeyOnly: s.keysOnly})
 		}

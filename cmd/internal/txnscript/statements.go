@@ -134,18 +134,12 @@ func ParseDelta(args []string) (int64, error) {
 
 func scanStatement(cmd *cobra.Command) func([]string) ([]Step, error) {
 	one := Step{verb: "scan"}
-	var span cli.SpanFlags
+	var flags cli.ScanFlags
 	cmd.Args = operands(0, 1)
-	span.Register(cmd, "")
-	cmd.Flags().Uint32Var(&one.limit, "limit", 0, "maximum number of keys to print (0: no limit)")
-	cmd.Flags().BoolVar(&one.reverse, "reverse", false, "print in descending key order")
-	cmd.Flags().BoolVar(&one.keysOnly, "keys-only", false, "print only the keys")
+	flags.Register(cmd)
 	return func(args []string) (_ []Step, err error) {
-		if err := span.Argument(args); err != nil {
-			return nil, err
-		}
-		one.hex = span.Hex
-		one.key, one.end, _, err = span.Bounds()
+		one.hex, one.keysOnly = flags.Hex, flags.KeysOnly
+		one.key, one.end, one.options, err = flags.Scan(args)
 		return []Step{one}, err
 	}
 }
