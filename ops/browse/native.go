@@ -54,12 +54,23 @@ func (n *native) now(ctx context.Context, key []byte) (uint64, error) {
 	return uint64(at), nil
 }
 
-// scan reads from a view's snapshot, which all scans of a listing share. A scan that chose its own
+func (n *native) scan(ctx context.Context, start, end []byte, limit int) ([]Entry, error) {
+	items, err := n.items(ctx, span{start, end}, client.WithLimit(limit))
+	entries := make([]Entry, len(items))
+	for i := range items {
+		entries[i] = items[i].Entry
+	}
+	return entries, err
+}
+
+// items reads from a view's snapshot, which all scans of a listing share. A scan that chose its own
 // would need every range of its span, and might hold their writers.
-func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []Entry, err error) {
-	opts := []client.ScanOption{client.KeysOnly(), client.WithLimit(limit), ops.WithLockKeys()}
+func (n *native) items(ctx context.Context, sp span, opts ...client.ScanOption) (
+	all []Item, err error,
+) {
+	opts = append(opts, client.KeysOnly(), ops.WithLockKeys())
 	if n.stale {
-		return entriesOf(n.c.Scan(ctx, start, end, append(opts, client.Stale(staleness))...))
+		return itemsOf(n.c.Scan(ctx, sp.start, sp.end, append(opts, client.Stale(staleness))...))
 	}
 	if n.view == nil {
 		if n.view, err = ops.NewView(ctx, n.c); err != nil {
@@ -67,20 +78,23 @@ func (n *native) scan(ctx context.Context, start, end []byte, limit int) (all []
 		}
 	}
 	err = n.view(ctx, func(r client.Reader) (err error) {
-		all, err = entriesOf(r.Scan(start, end, opts...))
+		all, err = itemsOf(r.Scan(sp.start, sp.end, opts...))
 		return err
 	})
 	return all, err
 }
 
-func entriesOf(rows iter.Seq2[client.KeyValue, error]) (all []Entry, _ error) {
+func itemsOf(rows iter.Seq2[client.KeyValue, error]) (all []Item, _ error) {
 	for row, err := range rows {
 		if err != nil {
 			return nil, err
 		}
-		e := nativeEntry(row.Key, nil, row.Version, row.Expires)
-		e.Attached = row.Attached
-		all = append(all, e)
+		e := Entry{Key: row.Key}
+		if !row.IsPrefix {
+			e = nativeEntry(row.Key, nil, row.Version, row.Expires)
+			e.Attached = row.Attached
+		}
+		all = append(all, Item{e, row.IsPrefix})
 	}
 	return all, nil
 }

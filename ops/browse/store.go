@@ -15,12 +15,6 @@ import (
 )
 
 const (
-	// A page of a listing ends at the first of these limits.
-	maxPageItems = 100
-	maxPageBytes = 1 << 20
-	maxPageTime  = 500 * time.Millisecond
-	// A listing reads between minBatch and maxPageItems+1 keys at a time.
-	minBatch = 8
 	keyBatch = 2000 // for Keys
 
 	maxHistory = 20 // versions per page
@@ -62,58 +56,6 @@ func successor(key []byte) []byte {
 		return client.PrefixEnd(key)
 	}
 	return append(bytes.Clone(key), 0)
-}
-
-// Item is a key without its value, or a folder: a prefix that ends with a slash.
-type Item struct {
-	Entry
-	Folder bool
-}
-
-// List returns a page of the keys and folders directly below a prefix, in key order, starting at
-// from. next is the start of the following page, or empty. It seeks past each folder, so its cost
-// does not depend on the folders' sizes.
-func (s *Store) List(ctx context.Context, prefix, from []byte) (
-	items []Item, next []byte, err error,
-) {
-	began, size, batch := time.Now(), 0, maxPageItems+1
-	for _, sp := range s.spans(prefix) {
-		if bytes.Compare(from, sp.start) < 0 {
-			from = sp.start
-		}
-		for sp.holds(from) {
-			if len(items) > 0 && time.Since(began) > maxPageTime {
-				return items, from, nil
-			}
-			entries, err := s.reader.scan(ctx, from, sp.end, batch)
-			if err != nil {
-				return nil, nil, err
-			}
-			if len(entries) == 0 {
-				break
-			}
-			before := len(items)
-			for _, e := range entries {
-				if bytes.Compare(e.Key, from) < 0 {
-					continue // in the last folder
-				}
-				if len(items) == maxPageItems || size > maxPageBytes {
-					return items, from, nil
-				}
-				item := Item{Entry: e}
-				from = successor(e.Key)
-				if i := bytes.IndexByte(e.Key[len(prefix):], '/'); i >= 0 {
-					item = Item{Entry{Key: e.Key[:len(prefix)+i+1]}, true}
-					from = client.PrefixEnd(item.Key)
-				}
-				if items, size = append(items, item), size+len(item.Key); len(from) == 0 {
-					return items, nil, nil
-				}
-			}
-			batch = min(minBatch*(len(items)-before), maxPageItems+1)
-		}
-	}
-	return items, nil, nil
 }
 
 // Keys visits about limit of the readable keys with a prefix, in order and without their values. It

@@ -98,7 +98,7 @@ func without(q query, args []string) query {
 }
 
 // keys lists the keys with a prefix. If there are too many, it lists their next segments, like
-// directories, and skips over the keys of each segment.
+// directories.
 func keys(ctx context.Context, c *client.Client, prefix string) []Candidate {
 	return keysWith(ctx, c, prefix, client.KeysOnly())
 }
@@ -119,21 +119,9 @@ func keysWith(
 	}
 	// The last key keeps the common prefix of the list correct if the limits cut it short.
 	last, _ := scanKeys(ctx, c, start, end, 1, with, client.Reverse())
-	for len(page) > 0 && len(all) < maxCandidates {
-		next := shorten(page[0], len(prefix), keySeparators)
-		all = append(all, next)
-		if start = append([]byte(next.Value), 0); next.Partial {
-			start = client.PrefixEnd([]byte(next.Value))
-		}
-		if start == nil {
-			break
-		}
-		skip, _ := slices.BinarySearchFunc(page, start, bytes.Compare)
-		if page = page[skip:]; len(page) == 0 {
-			page, _ = scanKeys(ctx, c, start, end, maxCandidates, with)
-		}
-	}
-	for _, key := range last {
+	segments, _ := scanKeys(ctx, c, start, end, maxCandidates, with,
+		ops.WithSeparators(start, keySeparators))
+	for _, key := range slices.Concat(page, segments, last) { // Values drops the duplicates
 		all = append(all, shorten(key, len(prefix), keySeparators))
 	}
 	return all

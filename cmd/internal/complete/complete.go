@@ -115,7 +115,7 @@ func flagKind(cmd *cobra.Command, f *pflag.Flag) string {
 		return strings.ToUpper(f.Name)
 	case "gone", "keep", "nodes":
 		return "NODE"
-	case "key", "start", "end":
+	case "key", "start", "start-after", "end":
 		return "KEY"
 	case "at":
 		if cmd.Name() == "split" { // elsewhere it is a time

@@ -214,7 +214,7 @@ func TestCompletion(t *testing.T) {
 	s, _ := newShell(t)
 	keys := "--all\t\nh/a$(boom)1\t\nh/a$(boom)2\t\nh/b\\n;boom\t\nh/c:d\t\nz\t\nz/line\t\n"
 	for n := range 250 {
-		keys += fmt.Sprintf("many/%03d\t\n", n)
+		keys += fmt.Sprintf("many/%03d\t\nuser:%03d/name\t\nv%d/%03d\t\n", n, n, n%2, n)
 	}
 	s.want(0, keys, "kv", "import", "--format", "tsv")
 	complete := func(line string) string {
@@ -223,7 +223,7 @@ func TestCompletion(t *testing.T) {
 		return strings.Join(strings.Fields(values), " ")
 	}
 	for line, want := range map[string]string{
-		"kv del ": "h/ many/ z z/", "get h/": "h/a h/b h/c:d", "put z ": "", "scan --prefix m": "many/",
+		"kv del ": "h/ many/ user: v0/ v1/ z z/", "get h/": "h/a h/b h/c:d", "put z ": "", "scan --prefix m": "many/",
 		"nodes drain n1 ": "n2 n3", "ranges transfer r2": "r2", "ranges transfer r2 n3": "n3",
 		"recover --gone n1,n2": "n1,n2", "status -o ": "json table", "kv import --format ": "csv jsonl tsv",
 		"access grant ann read,w": "read,write", "lock z": "z", "locks z": "z",
