@@ -80,3 +80,10 @@ func TestConformanceCounters(t *testing.T) {
 	t.Parallel()
 	conformance.Counters(t, open(t, clienttest.Start(t, 3)))
 }
+
+func TestConformanceDelimiters(t *testing.T) {
+	t.Parallel()
+	for seed := range uint64(5) {
+		conformance.Delimiters(t, open(t, clienttest.Start(t, 3)), seed)
+	}
+}

@@ -97,6 +97,7 @@ func checkConformance(t *testing.T, opts ...option) (loads *atomic.Uint64) {
 		for _, name := range slices.Sorted(maps.Keys(checks)) {
 			t.Run(name, func(t *testing.T) { checks[name](t, openClient(t, nodes...)) })
 		}
+		t.Run("Delimiters", func(t *testing.T) { conformance.Delimiters(t, openClient(t, nodes...), 1) })
 		t.Run("Current", func(t *testing.T) {
 			conformance.Current(t, openClient(t, nodes...), openClient(t, nodes...))
 		})

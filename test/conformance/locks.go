@@ -106,6 +106,13 @@ func (s *carts) scans() {
 	start, end := []byte(cartsStart), []byte(cartsEnd)
 	s.want("a scan shows", cartData, s.c.Scan(s.ctx, start, end))
 	s.want("a scan of a lock's prefix shows", "[]", s.c.ScanPrefix(s.ctx, []byte("cart/1/line")))
+	one, slash := []byte("cart/1/"), []byte("/")
+	s.want("a listing shows", "[cart/1/apples cart/1/pears]",
+		s.c.Scan(s.ctx, start, end, client.WithDelimiter(one, slash)))
+	s.want("a listing with locks shows", "[cart/1/apples cart/1/line cart/1/line/ cart/1/pears]",
+		s.c.Scan(s.ctx, start, end, client.WithDelimiter(one, slash), ops.WithLockKeys()))
+	s.want("a listing that begins with a lock shows", "[cart/2/ cart/3/]", s.c.Scan(s.ctx,
+		[]byte("cart/2/"), end, client.WithDelimiter(start, slash), client.WithLimit(2)))
 	for limit := 1; limit <= len(cartKeys()); limit++ {
 		first, last := cartKeys()[:limit], cartKeys()[len(cartKeys())-limit:]
 		slices.Reverse(last)
