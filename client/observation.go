@@ -147,22 +147,14 @@ func (o *observation) noteBackoff(since time.Duration) {
 	})
 }
 
-// observeLoop returns the yield function of an iterator, which also records its rows and its error.
-// It must stay small enough to be inlined, or the body of every loop would move to the heap.
-func observeLoop[T any](o *observation, yield func(T, error) bool) func(T, error) bool {
-	if o == nil {
-		return yield
-	}
-	return func(row T, err error) bool { return observeRow(o, yield, row, err) }
-}
-
-func observeRow[T any](o *observation, yield func(T, error) bool, row T, err error) bool {
+// yielded records a row or the error of an iterator, when the loop's body has finished with it.
+// Each iterator wraps its own yield function: passing that to a generic helper would move every
+// loop's body to the heap, also without an observer.
+func (o *observation) yielded(at time.Time, err error) {
+	o.report.InLoop += time.Since(at)
 	if o.err = err; err == nil {
 		o.report.Rows++
 	}
-	entered := time.Now()
-	defer func() { o.report.InLoop += time.Since(entered) }()
-	return yield(row, err)
 }
 
 // endBatch is end for the results of a batch.
@@ -194,6 +186,9 @@ func (o *observation) end(err *error) {
 	r.Outcome, r.Err = outcomeOf(o.err)
 	o.c.mu.Lock()
 	r.Attempts, r.Requests, r.Retries, r.ContendedKey = o.runs, t.Requests, t.Retries, o.contended
+	if key, ok := kv.StripUserKey(t.Blocked); ok && o.contended == nil {
+		r.ContendedKey = bytes.Clone(key)
+	}
 	if o.runs == 0 {
 		r.Attempts = t.MaxSends
 	}

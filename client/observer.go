@@ -72,7 +72,8 @@ type Report struct {
 	Requests, Retries int
 	Waits             Waits
 	// ContendedKey is the key of a transaction's last conflict, even if a retry has succeeded, or
-	// the key whose comparison failed. It is nil if there was none, or if no node named it.
+	// the key whose comparison failed. Without either, it is that of the last request for a single
+	// key that has waited for a lock. It is nil if there was none, or if no node named it.
 	ContendedKey []byte
 
 	// Rows counts the rows of a scan, the batches of a watch or the sessions that a loop received.
@@ -84,13 +85,14 @@ type Report struct {
 // Waits says for how long a call had at least one request waiting, by reason. None exceeds the
 // call's duration, but their sum can if the call sends requests concurrently.
 //
-// The time that a node takes to respond is not among them, except for a reservation. That also
-// holds if the node delays a read or a single write until a transaction has released the key.
+// Admission and Locks include the waits of 1 ms or more that a node reports with its response. A
+// node of the previous release reports none, nor does a request that is canceled while it waits.
+// The rest of a call's duration is the network, replication and the caller's own code.
 type Waits struct {
 	Lookup    time.Duration // to learn which nodes have a key's range
 	Leader    time.Duration // to find a range's leader, as during an election
-	Admission time.Duration // for a node that is overloaded, or that limits the user's rate
-	Locks     time.Duration // for its turn at keys that other transactions have locked or reserved
+	Admission time.Duration // in queues, or for a node that is overloaded or limits the rate
+	Locks     time.Duration // for other transactions and writes to release its keys
 	Backoff   time.Duration // before a retry, for any other reason
 }
 

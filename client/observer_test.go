@@ -161,6 +161,22 @@ func TestAnElectionCountsOnceForAllKeysOfABatch(t *testing.T) {
 	})
 }
 
+func TestAReadOfALockedKeyNamesIt(t *testing.T) {
+	observed(t, func(t *testing.T, f fakeCluster, c *client.Client, seen *recorder) {
+		f.Split("m")
+		f.Fates(refuse(kv.VerbResolve, 1, clienttest.Ignore))
+		_, err := f.open(t).If().Then(client.PutOp([]byte("k"), nil), client.PutOp([]byte("z"), nil)).
+			Run(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		must[client.Result](t)(c.Get(t.Context(), []byte("z")))
+		if r := seen.last(); string(r.ContendedKey) != "z" || r.Waits.Locks == 0 || r.Waits.Admission != 0 {
+			t.Errorf("%+v", r)
+		}
+	})
+}
+
 func TestOutcomesHoldNoValues(t *testing.T) {
 	observed(t, func(t *testing.T, f fakeCluster, c *client.Client, seen *recorder) {
 		ctx, k := t.Context(), []byte("k")

@@ -107,9 +107,13 @@ func (c *Client) Scan(
 ) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		ctx := ctx // each loop is a new call
-		observed := c.observe(&ctx, "Scan", start)
-		defer observed.end(nil)
-		yield = observeLoop(observed, yield)
+		if o, loop := c.observe(&ctx, "Scan", start), yield; o != nil {
+			defer o.end(nil)
+			yield = func(v KeyValue, err error) bool {
+				defer o.yielded(time.Now(), err)
+				return loop(v, err)
+			}
+		}
 		lo, hi, err := internalSpan("scan", start, end)
 		if err != nil {
 			yield(KeyValue{}, err)

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"iter"
 	"slices"
+	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/kv"
 )
@@ -14,9 +15,13 @@ func (r Reader) Scan(start, end []byte, opts ...ScanOption) iter.Seq2[KeyValue, 
 	tx := r.tx
 	return func(yield func(KeyValue, error) bool) {
 		r := r // each loop is a new call
-		observed := r.observe("Tx.Scan", start, 0)
-		defer observed.end(nil)
-		yield = observeLoop(observed, yield)
+		if o, loop := r.observe("Tx.Scan", start, 0), yield; o != nil {
+			defer o.end(nil)
+			yield = func(v KeyValue, err error) bool {
+				defer o.yielded(time.Now(), err)
+				return loop(v, err)
+			}
+		}
 		lo, hi, err := internalSpan("scan", start, end)
 		if err != nil {
 			yield(KeyValue{}, err)

@@ -60,9 +60,13 @@ func (c *Client) Watch(
 ) iter.Seq2[Batch, error] {
 	return func(yield func(Batch, error) bool) {
 		ctx := ctx // each loop is a new call
-		observed := c.observe(&ctx, "Watch", start)
-		defer observed.end(nil)
-		yield = observeLoop(observed, yield)
+		if o, loop := c.observe(&ctx, "Watch", start), yield; o != nil {
+			defer o.end(nil)
+			yield = func(v Batch, err error) bool {
+				defer o.yielded(time.Now(), err)
+				return loop(v, err)
+			}
+		}
 		w, changed, err := c.startWatch(ctx, start, end, opts)
 		if err != nil {
 			yield(Batch{}, err)

@@ -394,7 +394,7 @@ func (r *Replica) lockWaitFailed() *kv.Response {
 		return r.notLeader(false)
 	}
 	resp := overloaded()
-	resp.RetryAfterMillis = retryMillis
+	resp.RetryAfterMillis, resp.Waits.LockMicros = retryMillis, 1
 	resp.Message = "the key is " + r.lockWaitCause()
 	return resp
 }

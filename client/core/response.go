@@ -27,9 +27,7 @@ func (c *Core) answered(now time.Duration, l *subrequest, from ids.NodeID, r *kv
 	current := l.current(r.ID)
 	c.forget(l, r.ID)
 	c.learn(now, r)
-	if !a.ping {
-		l.traceResponse(r)
-	}
+	c.traceResponse(l, &a, r)
 	switch {
 	case a.ping && current:
 		c.again(now, l)

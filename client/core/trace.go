@@ -28,6 +28,8 @@ type Trace struct {
 	Requests int // sent to nodes, including retries
 	Retries  int // requests that repeated an earlier one
 	MaxSends int // how often the most repeated request was sent
+	// Blocked is the internal key of the last request for a single key that has waited for a lock.
+	Blocked []byte
 
 	waits *[waitKinds]waitTime // nil until the first wait
 }
@@ -141,14 +143,30 @@ func (l *subrequest) traceSend() {
 	}
 }
 
-// traceResponse notes what a response means for the next state.
-func (l *subrequest) traceResponse(r *kv.Response) {
-	switch r.Code {
-	case kv.CodeOK:
+// traceResponse records the waits that a response reports, and what it means for the next state.
+func (c *Core) traceResponse(l *subrequest, a *attempt, r *kv.Response) {
+	t := l.op.call.Trace
+	if t == nil || a.ping {
+		return
+	}
+	switch {
+	case r.Code == kv.CodeOK:
 		l.sends = 0 // the subrequest may go on to another page
-	case kv.CodeOverloaded:
-		l.refusal = WaitAdmission
-	case kv.CodeLocked:
+	case r.Code == kv.CodeLocked, r.Code == kv.CodeOverloaded && r.Waits.LockMicros > 0:
 		l.refusal = WaitLocks
+	case r.Code == kv.CodeOverloaded:
+		l.refusal = WaitAdmission
+	}
+	// The node does not say when it waited, so this assumes that it was just before the response.
+	since := func(micros uint32) time.Duration {
+		return max(c.now-time.Duration(micros)*time.Microsecond, a.at)
+	}
+	t.AddWait(WaitAdmission, since(r.Waits.QueueMicros), c.now)
+	t.AddWait(WaitLocks, since(r.Waits.LockMicros), c.now)
+	if req := &l.req; r.Waits.LockMicros > 0 && len(req.End) == 0 &&
+		len(req.Ops)+len(req.Checks) <= 1 {
+		for ; t != nil; t = t.Parent {
+			t.Blocked = append(t.Blocked[:0], req.Key...)
+		}
 	}
 }

@@ -40,7 +40,7 @@ import (
 //	 16  lifetime u                    row marks
 //	 17  op lifetimes                  quiet (no field)
 //	 18  op adds                       cluster version u
-//	 19  op issue times
+//	 19  op issue times                waits: queue u, lock u
 //	 20  epoch 8
 //	 21  exceeds quota (no field)
 //	 22  since 8
@@ -129,6 +129,7 @@ const (
 	respRowMarks
 	respQuiet
 	respClusterVersion
+	respWaits
 
 	respKnown = 1<<iota - 1
 )

@@ -96,6 +96,7 @@ func drawResponse(t *rapid.T) Response {
 		Instant:          drawTime(t),
 		Quiet:            rapid.Bool().Draw(t, "quiet"),
 		ClusterVersion:   rapid.Uint32().Draw(t, "cluster version"),
+		Waits:            Waits{rapid.Uint32().Draw(t, "queue"), rapid.Uint32().Draw(t, "lock")},
 		Expiry:           int64(drawTime(t)),
 	}
 	for range rapid.IntRange(0, 3).Draw(t, "rows") {

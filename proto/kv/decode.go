@@ -434,6 +434,9 @@ func (d *decoder) response(r *Response) (unknown bool) {
 	if p&respClusterVersion != 0 {
 		r.ClusterVersion = d.uvarint32()
 	}
+	if p&respWaits != 0 {
+		r.Waits = Waits{QueueMicros: d.uvarint32(), LockMicros: d.uvarint32()}
+	}
 	return p&^uint64(respKnown) != 0
 }
 

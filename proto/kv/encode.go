@@ -334,7 +334,8 @@ func (r *Response) present() uint64 {
 		when(anyExpiry(r.Rows), respRowExpiries) |
 		when(anyRowMarks(r.Rows), respRowMarks) |
 		when(r.Quiet, respQuiet) |
-		when(r.ClusterVersion != 0, respClusterVersion)
+		when(r.ClusterVersion != 0, respClusterVersion) |
+		when(r.Waits != Waits{}, respWaits)
 }
 
 func anyExpiry(rows []KeyValue) bool {
@@ -404,6 +405,9 @@ func (r *Response) bodySize() int {
 	}
 	if p&respClusterVersion != 0 {
 		n += uvarintLen(uint64(r.ClusterVersion))
+	}
+	if p&respWaits != 0 {
+		n += uvarintLen(uint64(r.Waits.QueueMicros)) + uvarintLen(uint64(r.Waits.LockMicros))
 	}
 	return n
 }
@@ -481,6 +485,10 @@ func (r *Response) appendRare(dst []byte, p uint64) []byte {
 	}
 	if p&respClusterVersion != 0 {
 		dst = binary.AppendUvarint(dst, uint64(r.ClusterVersion))
+	}
+	if p&respWaits != 0 {
+		dst = binary.AppendUvarint(dst, uint64(r.Waits.QueueMicros))
+		dst = binary.AppendUvarint(dst, uint64(r.Waits.LockMicros))
 	}
 	return dst
 }

@@ -240,4 +240,12 @@ type Response struct {
 	// Expiry is that of Value. For a lock request it is the earliest expiry of the locked keys, and
 	// the transaction must commit before it.
 	Expiry int64
+	Waits  Waits
+}
+
+// Waits says how long a node has delayed a request, for the client's observer. A node leaves out
+// waits below 1 ms, but a CodeOverloaded because of a lock always has a LockMicros.
+type Waits struct {
+	QueueMicros uint32 // for backpressure, rate limits and workers
+	LockMicros  uint32 // for transactions, and for other writes to the same keys
 }

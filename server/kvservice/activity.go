@@ -64,6 +64,9 @@ func (p *pending) record(r *kv.Response) *kv.Response {
 	rec, m := c.k.cfg.Activity, c.k.metrics.of(req.Verb)
 	now := rec.Now()
 	took := now - p.began
+	if took >= minReportedWait {
+		p.noteWaits(r, now)
+	}
 	if c.observer && failed(r.Code) { // alerts on the metrics are about the users' failures too
 		return r
 	}

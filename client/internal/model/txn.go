@@ -50,7 +50,7 @@ func (c *Cluster) blocked(r *kv.Request, at hlc.Timestamp, out *kv.Response) boo
 			c.abandon(k, l)
 		}
 		out.Code, out.RetryAfterMillis = kv.CodeOverloaded, retryMillis
-		out.Message = "a transaction has locked the key"
+		out.Message, out.Waits.LockMicros = "a transaction has locked the key", 1
 		return true
 	}
 	return false
