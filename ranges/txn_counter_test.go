@@ -432,3 +432,20 @@ func TestADuplicateRequestTakesNoSecondSharedLock(t *testing.T) {
 	}
 	c.nothingLeft()
 }
+
+func TestAWaitingHoldAlsoWaitsForAnOlderAddition(t *testing.T) {
+	t.Parallel()
+	c := newTally(t)
+	first, older := c.lock(1), c.adder(10)
+	req := older.lockRequest()
+	req.Age = older.id.Floor
+	hold := c.node().run(holdRequest("x", 1, req.Age+1))
+	locked := c.node().do(req)
+	wantCode(t, locked, kv.CodeOK)
+	c.end(first, first.locked)
+	if hold.count != 0 {
+		t.Fatalf("the hold got %+v before the last lock had ended", hold.resp)
+	}
+	c.end(older, locked.Timestamp)
+	wantCode(t, hold.resp, kv.CodeOK)
+}

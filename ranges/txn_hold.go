@@ -21,7 +21,8 @@ import (
 //     that no hold waits for a reservation, or for a queue of writes.
 //   - A hold waits for older writes, for writes in flight and for locks.
 //   - A request that others may wait for (write.latchOrRefuse) never waits for a hold. An older
-//     hold refuses it, and it ends a younger one.
+//     hold refuses it, and it ends a younger one. A shared lock only delays a younger hold that is
+//     still waiting, because on a hot counter there is nearly always another older one.
 //
 // Every wait therefore leads to an older operation, or to one that waits for no hold.
 //
@@ -81,6 +82,17 @@ func (v *reservation) hold(s *state) {
 }
 
 func spanOf(c kv.Check) latch.Span { return latch.Span{Start: string(c.Key), End: string(c.End)} }
+
+// awaitsJoined makes a hold wait for the locks that have passed it while it waited.
+func (v *reservation) awaitsJoined() bool {
+	for i := 0; i < len(v.pauses) && v.r.latches.Sharing(); i++ {
+		p := &v.pauses[i]
+		if !p.Released() && v.r.latches.AwaitLocks(p.Start, p.End, hlc.MaxTimestamp, v) {
+			v.waits++
+		}
+	}
+	return v.waits > 0
+}
 
 // grantHold responds to a hold that has finished waiting. The response's stamp is at or above the
 // timestamps of the writes that it has waited for.
@@ -176,7 +188,8 @@ func (w *write) outranksHolds() bool {
 		tickets[p.Ticket] = true
 	}
 	for _, v := range r.txns.reserved {
-		if v.req.IsHold() && tickets[v.req.Ticket] {
+		joins := v.waits > 0 && w.hold.SharesAny()
+		if v.req.IsHold() && tickets[v.req.Ticket] && !joins {
 			v.cancelBrief()
 		}
 	}

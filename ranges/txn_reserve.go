@@ -188,7 +188,7 @@ func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
 
 // Granted responds once all holds have been granted.
 func (v *reservation) Granted() {
-	if v.waits--; v.waits > 0 {
+	if v.waits--; v.waits > 0 || v.awaitsJoined() {
 		return
 	}
 	v.since = v.r.table.cfg.Physical.Monotonic()

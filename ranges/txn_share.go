@@ -63,7 +63,9 @@ func (w *write) meetsSharedLocks() bool {
 	case !l.Sharing() || w.run != nil:
 		return false
 	case w.locks != nil:
-		return l.AwaitDrain(&w.hold, drained{w})
+		key := l.AwaitDrain(&w.hold, drained{w})
+		w.req.Trace.SetBlockedKey(key)
+		return key != ""
 	case w.req.Flags&kv.FlagShare != 0 && w.req.Verb.Keys() == kv.KeysOfOps:
 		for i := range w.req.Ops {
 			if w.req.Ops[i].Shareable() && w.joinsOrDrains(&w.ops[i]) {
@@ -73,10 +75,19 @@ func (w *write) meetsSharedLocks() bool {
 		return false
 	default:
 		// Others may be waiting for a commit request, or for the reservation of a ticket.
-		o := &w.ops[0]
 		return len(w.ops) == 1 && len(w.spans) == 0 && w.commit == nil && w.hold.Ticket == 0 &&
-			!w.r.hasOldLock(kv.Check{Key: o.key}) && l.Drain(o.name, drained{w})
+			w.drains(&w.ops[0])
 	}
+}
+
+// drains reports whether the write waits for a drain of a key. An old lock would only stop the
+// additions too.
+func (w *write) drains(o *op) bool {
+	if w.r.hasOldLock(kv.Check{Key: o.key}) || !w.r.latches.Drain(o.name, drained{w}) {
+		return false
+	}
+	w.req.Trace.SetBlockedKey(o.name)
+	return true
 }
 
 // joinsOrDrains handles an addition of a batch or a commit request, if its key has shared locks.
@@ -87,8 +98,8 @@ func (w *write) joinsOrDrains(o *op) bool {
 		return false
 	}
 	mayWait := w.commit == nil || l.Outranks(w.req.Identity.Floor, o.name)
-	if s.Joined == s.Count && mayWait && !w.r.hasOldLock(kv.Check{Key: o.key}) {
-		return l.Drain(o.name, drained{w})
+	if s.Joined == s.Count && mayWait && w.drains(o) {
+		return true
 	}
 	w.stopWaiting()
 	w.answer(&kv.Response{

@@ -232,7 +232,7 @@ func (w *wait) waitFor(o *Hold) {
 func (l *Latches) enter(h *Hold, op Waiter) {
 	l.arrivals++
 	h.op, h.hold, h.arrival = op, h, l.arrivals
-	if h.sharesAny() {
+	if h.SharesAny() {
 		l.sharing++
 	}
 	first := h.inline[:0:1] // capacity 1, so a second append reallocates
@@ -474,7 +474,7 @@ func (l *Latches) Release(h *Hold) {
 		return
 	}
 	h.done = true
-	if h.sharesAny() && h.arrival != 0 {
+	if h.SharesAny() && h.arrival != 0 {
 		l.sharing--
 	}
 	for _, o := range h.behind {

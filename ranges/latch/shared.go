@@ -83,7 +83,8 @@ func (l *Latches) Unshare(h *Hold, key string) (ok bool) {
 	return true
 }
 
-func (h *Hold) sharesAny() bool { return h.Owner != nil && len(h.Blind) > 0 }
+// SharesAny reports whether the hold is a lock that has a key in shared mode.
+func (h *Hold) SharesAny() bool { return h.Owner != nil && len(h.Blind) > 0 }
 
 type drain struct {
 	l       *Latches
@@ -123,17 +124,17 @@ func (l *Latches) Outranks(rank hlc.Timestamp, key string) bool {
 	return rank > l.Sharers(key).Rank
 }
 
-// AwaitDrain calls op.Granted after a drain that h must not pass. If there is none, it returns false
-// and never calls op. REQUIRES: h is a lock that has not been entered.
-func (l *Latches) AwaitDrain(h *Hold, op Waiter) (waits bool) {
+// AwaitDrain calls op.Granted after a drain that h must not pass, and returns its key. If there is
+// none, it returns "" and never calls op. REQUIRES: h is a lock that has not been entered.
+func (l *Latches) AwaitDrain(h *Hold, op Waiter) (key string) {
 	for i := 0; i < len(h.Blind) && len(l.drains) > 0; i++ {
 		if d := l.drains[h.Blind[i]]; d != nil && h.Rank >= d.rank {
 			d.locks = append(d.locks, op)
 			observe(op, true)
-			return true
+			return d.key
 		}
 	}
-	return false
+	return ""
 }
 
 func (d *drain) await() (waits bool) {

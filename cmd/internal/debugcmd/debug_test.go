@@ -20,6 +20,7 @@ import (
 	"github.com/flotilla-kv/flotilla/backup/format"
 	"github.com/flotilla-kv/flotilla/backup/target"
 	"github.com/flotilla-kv/flotilla/cmd/internal/cli"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
 	"github.com/flotilla-kv/flotilla/proto/kv"
 	"github.com/flotilla-kv/flotilla/proto/metapb"
@@ -45,6 +46,7 @@ const (
 //
 //   - bulkKeys keys and a hostile one, with values that begin with "secret", and a deleted key;
 //   - a lock of a committed transaction, and one with an unknown outcome;
+//   - a counter of 1, with shared locks that are queued, committed by a record, and undecided;
 //   - two unapplied entries, of which the second was evaluated in another term.
 //
 // If wrongSum is set, the replica's fingerprint is wrong.
@@ -76,6 +78,14 @@ func dataDir(t *testing.T, wrongSum bool) string {
 	for i, key := range []string{" committed", " undecided"} {
 		v := mvcc.Version{Value: []byte("secret"), Identity: kv.Identity{Client: 1, Sequence: uint64(i)}}
 		add(mvcc.PutLock(b.Pebble(), &mvcc.Lock{Key: []byte(key), At: 6, Anchor: []byte(" a"), Version: v}))
+	}
+	add(put(b.Pebble(), "counter", mvcc.Version{Value: []byte("1")}))
+	for i, committed := range []hlc.Timestamp{0, 0, 9, 7} {
+		id := kv.Identity{Client: 1, Sequence: uint64(i)}
+		add(mvcc.PutLock(b.Pebble(), &mvcc.Lock{
+			Key: []byte(" counter"), At: 6, Anchor: []byte(" a"), Shared: true, CommittedAt: committed,
+			Version: mvcc.Version{Value: fmt.Append(nil, 2<<i), Identity: id},
+		}))
 	}
 	add(mvcc.PutRecord(b.Pebble(), &mvcc.Record{
 		Anchor: []byte(" a"), Identity: kv.Identity{Client: 1}, Committed: true, At: 7,
@@ -182,7 +192,7 @@ func TestBadInputIsRefused(t *testing.T) {
 }
 
 // export exports a directory, and returns the report and the user keys in the backup.
-func export(t *testing.T, dir string) (report exportReport, keys map[string]bool) {
+func export(t *testing.T, dir string) (report exportReport, keys map[string]string) {
 	out := filepath.Join(t.TempDir(), "backup")
 	text, err := debug(t, dir, "export", out, "-o", "json")
 	must(t, err)
@@ -197,7 +207,7 @@ func export(t *testing.T, dir string) (report exportReport, keys map[string]bool
 	must(t, err)
 	parts, err := b.ReadManifest(t.Context(), bases[0])
 	must(t, err)
-	keys = map[string]bool{}
+	keys = map[string]string{}
 	var missing []string
 	for _, p := range parts {
 		if p.Missing {
@@ -212,7 +222,7 @@ func export(t *testing.T, dir string) (report exportReport, keys map[string]bool
 		must(t, err)
 		for row, err := it.Next(); err != io.EOF; row, err = it.Next() {
 			must(t, err)
-			keys[string(row.Key[1:])] = true
+			keys[string(row.Key[1:])] = string(row.Value)
 		}
 		must(t, it.Close())
 	}
@@ -225,12 +235,15 @@ func export(t *testing.T, dir string) (report exportReport, keys map[string]bool
 func TestAnExportHasLoggedWritesAndCommittedTransactions(t *testing.T) {
 	t.Parallel()
 	report, keys := export(t, dataDir(t, false))
-	if len(keys) != bulkKeys+3 || !keys[hostile] || !keys["logged"] || !keys["committed"] {
-		t.Errorf("%d keys; logged: %v, committed: %v", len(keys), keys["logged"], keys["committed"])
+	if len(keys) != bulkKeys+4 || keys[hostile] == "" || keys["logged"] == "" || keys["committed"] == "" {
+		t.Errorf("%d keys; logged: %q, committed: %q", len(keys), keys["logged"], keys["committed"])
+	}
+	if keys["counter"] != fmt.Sprint(1+2+8+16) {
+		t.Errorf("the counter is %s", keys["counter"])
 	}
 	const want = `[[system"", "") ["x", ∞)]`
 	if got := fmt.Sprint(report.Missing); got != want || report.Missing[0].Reason != "not on this node" ||
-		len(report.Incomplete) != 0 || report.UnresolvedLocks != 1 {
+		len(report.Incomplete) != 0 || report.UnresolvedLocks != 2 {
 		t.Errorf("missing %s, want %s; report %+v", got, want, report)
 	}
 }
@@ -262,8 +275,8 @@ func TestCheckAndExportAgreeOnADamagedTable(t *testing.T) {
 	for i := range bulkKeys {
 		key := fmt.Sprintf("k%03d", i)
 		hex := cli.KeyHex(kv.UserKey(nil, []byte(key)))
-		if keys[key] == (gap.StartHex <= hex && hex < gap.EndHex) {
-			t.Errorf("%s is exported: %v; the gap is %v", key, keys[key], gap)
+		if (keys[key] != "") == (gap.StartHex <= hex && hex < gap.EndHex) {
+			t.Errorf("%s is exported as %q; the gap is %v", key, keys[key], gap)
 		}
 	}
 }
