@@ -19,8 +19,8 @@ import (
 // A key that this transaction has attached to a session stays attached.
 //
 // Commits that add to the same counters do not wait for each other either, in whichever ranges
-// those are. Several may then get the same version, so do not read the counter at a commit's version
-// to draw a unique number: use [Tx.Sequence] or [Client.Add].
+// those are. Several may then get the same version, so do not read the counter at a commit's
+// version to draw a unique number: use [Tx.Sequence] or [Client.Add].
 func (tx *Tx) Add(key []byte, delta int64, opts ...CompareOption) {
 	k, err := internalKey("add", key)
 	lifetime, invalid := tx.lifetimeOf("add", key, opts)

@@ -339,7 +339,8 @@ func (s *retryState) modes(checks []kv.Check) []byte {
 	for i, c := range checks {
 		switch at, found := findOp(s.writes, c.Key); {
 		case len(c.End) == 0 && bytes.Equal(c.Key, head): // exclusive
-		case len(c.End) == 0 && s.shared && writesBlindly(s.writes, s.reads, c.Key) && s.writes[at].Add:
+		case len(c.End) == 0 && s.shared && writesBlindly(s.writes, s.reads, c.Key) &&
+			s.writes[at].Add:
 			// An addition that a shared reservation has not helped needs an exclusive lock.
 			if !hasKey(s.stuck, c.Key) {
 				modes[i] = kv.ReserveAdd

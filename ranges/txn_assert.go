@@ -31,7 +31,8 @@ func (r *Replica) assertLocks() {
 		last = l.at()
 	}
 	for _, c := range r.txns.counters.byKey {
-		invariant.Check(len(c.queue) == 0 || len(c.undecided) > 0 && c.undecided[0].at() <= c.queue[0].at(),
+		invariant.Check(
+			len(c.queue) == 0 || len(c.undecided) > 0 && c.undecided[0].at() <= c.queue[0].at(),
 			"%v: an addition to %q is queued behind no lock", r.id, c.key)
 		invariant.Check(c.low <= c.value && c.value <= c.high, "%v: %q may overflow", r.id, c.key)
 	}

@@ -20,11 +20,11 @@ import (
 //
 // # Versions are written in commit order
 //
-// A version holds a sum, so the version at C needs every addition that commits at or below C. A lock
-// at f commits at or above f. A committed addition is therefore written only if no undecided lock on
-// its key is at or below its C. Otherwise its lock is marked as committed, on disk, and waits in the
-// counter's queue. The clock has passed C by then, so no later lock can delay it. Additions with the
-// same C share a version, which keeps all their write IDs.
+// A version holds a sum, so the version at C needs every addition that commits at or below C. A
+// lock at f commits at or above f. A committed addition is therefore written only if no undecided
+// lock on its key is at or below its C. Otherwise its lock is marked as committed, on disk, and
+// waits in the counter's queue. The clock has passed C by then, so no later lock can delay it.
+// Additions with the same C share a version, which keeps all their write IDs.
 //
 // Invariant: every queued addition has an undecided lock at or below its C on the same key, at
 // every index of the log. The entry that resolves a lock also writes all that it was the last to

@@ -171,15 +171,19 @@ func (v *reservation) eachCheck(d *metapb.RangeDescriptor, visit func(i int, c k
 func (v *reservation) makeHolds(d *metapb.RangeDescriptor) {
 	v.eachCheck(d, func(i int, c kv.Check) {
 		h := latch.Hold{Exclusive: true, Ticket: v.req.Ticket, Reserves: true}
+		var mode byte
+		if i < len(v.req.Value) {
+			mode = v.req.Value[i]
+		}
 		switch {
-		case i < len(v.req.Value) && v.req.Value[i] == kv.ReserveShared:
+		case mode == kv.ReserveShared:
 			h.Reads = []latch.Span{{Start: string(c.Key), End: string(c.End)}}
 		case len(c.End) > 0:
 			h.Start, h.End = string(c.Key), string(c.End)
 		default:
 			h.Keys = []string{string(c.Key)}
-			h.Commutes = i < len(v.req.Value) && v.req.Value[i] == kv.ReserveAdd
-			h.Exclusive = !h.Commutes && (i >= len(v.req.Value) || v.req.Value[i] != kv.ReserveBlind)
+			h.Commutes = mode == kv.ReserveAdd
+			h.Exclusive = !h.Commutes && mode != kv.ReserveBlind
 		}
 		v.holds = append(v.holds, h)
 	})

@@ -22,7 +22,8 @@ import (
 // shareAdditions asks for shared locks on the keys of a lock request's additions. A transaction's
 // rank is its floor, which is the same in all its requests, and rises with time.
 func (w *write) shareAdditions() {
-	if w.req.Flags&kv.FlagShare == 0 || !w.r.table.cfg.Store.Identity().Allows(version.SharedLocks) {
+	if w.req.Flags&kv.FlagShare == 0 ||
+		!w.r.table.cfg.Store.Identity().Allows(version.SharedLocks) {
 		return
 	}
 	for i := range w.ops {
@@ -109,8 +110,8 @@ func (w *write) joinsOrDrains(o *op) bool {
 }
 
 // awaitsDrain makes a get wait until its key has no shared locks. The get then raises its timestamp
-// above their commits, and all later locks are above that. Waiting for the locks below its timestamp
-// would not do: one of them may be ordered after a lock that is above it.
+// above their commits, and all later locks are above that. Waiting for the locks below its
+// timestamp would not do: one of them may be ordered after a lock that is above it.
 func (rd *read) awaitsDrain() bool {
 	r := rd.r
 	if !r.latches.Sharing() || rd.req.Verb != kv.VerbGet || canary.On(canary.GetSkipsDrain) {

@@ -77,8 +77,8 @@ type staging struct {
 // mayStage reports whether the commit should be parallel. A retry after a timeout is not, so that
 // nodes can free its keys while one of its ranges is unavailable.
 func (m *commit) mayStage() bool {
-	return len(m.Reads) == 0 && (len(m.parts) > 1 || m.joins) && len(m.parts) <= kv.MaxStagedParts &&
-		m.Timeouts == 0 && m.core.now >= m.core.stageAfter
+	return len(m.Reads) == 0 && (len(m.parts) > 1 || m.joins) &&
+		len(m.parts) <= kv.MaxStagedParts && m.Timeouts == 0 && m.core.now >= m.core.stageAfter
 }
 
 func (m *commit) stage() {

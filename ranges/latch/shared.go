@@ -11,8 +11,8 @@ import (
 // that needs it free must keep new ones out. In the latch queue it would make them fail, because a
 // lock request never waits for a waiting hold. A drain makes them wait instead:
 //
-//   - A drain has a rank above those of the key's shared locks. It ends at the first moment at which
-//     the key has none, and its requests continue at that moment.
+//   - A drain has a rank above those of the key's shared locks. It ends at the first moment at
+//     which the key has none, and its requests continue at that moment.
 //   - A lock request with that rank or a higher one waits for the drain, before it takes any latch.
 //     One with a lower rank passes, and the drain waits for it too.
 //
@@ -32,7 +32,8 @@ func (h *Hold) clashes(o *Hold) bool {
 	case h.Owner != nil && o.Owner != nil:
 		return h.Owner == o.Owner // a duplicate request
 	case h.Commutes:
-		// A reservation lets its request overtake, so it must not pass what would refuse that request.
+		// A reservation lets its request overtake, so it must not pass what would refuse that
+		// request.
 		return o.Owner == nil && !o.Commutes && o.mayLast()
 	default:
 		return (h.Owner != nil || o.Owner != nil) && !o.Commutes

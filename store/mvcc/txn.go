@@ -97,8 +97,8 @@ func (l *Lock) engineKey() []byte {
 	return spaceKey(LockSpace, l.Key)
 }
 
-// PutLock writes a lock to b. REQUIRES: the key is not locked, or the lock and all others on the key
-// are shared and of different transactions.
+// PutLock writes a lock to b. REQUIRES: the key is not locked, or the lock and all others on the
+// key are shared and of different transactions.
 func PutLock(b *pebble.Batch, l *Lock) (Delta, error) {
 	k := l.engineKey()
 	raw := binary.BigEndian.AppendUint64([]byte{txnFormat}, uint64(l.At))

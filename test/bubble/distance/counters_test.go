@@ -15,19 +15,20 @@ import (
 // a read of the sums, which waits for the last locks.
 var _ = register("counters",
 	operation{
-		name: "Go: N transactions at once add to two ranges", n: 4, regions: 2, client: 1,
+		name: "Go: N transactions at once add to two ranges", n: 4, regions: 5, client: 3,
 		prepare: onCounters(func(c *cluster, _ int, keys [][]byte) error {
 			return c.addToBoth(keys, func(*client.Tx) {})
 		}),
 	},
 	operation{
-		name: "Go: the same, and they read a third", n: 4, regions: 7, client: 4,
+		name: "Go: the same, and they read a third", n: 4, regions: 10, client: 7,
 		prepare: onCounters(func(c *cluster, _ int, keys [][]byte) error {
 			return c.addToBoth(keys, func(tx *client.Tx) { _, _ = tx.GetAll(keys[2], []byte("other")) })
 		}),
 	},
 	operation{
-		name: "Go: the same, beside batches, additions and gets", n: 4, regions: 12, client: 8, growth: 4,
+		// The order of arrival decides how many drains there are.
+		name: "Go: the same, beside batches, additions and gets", n: 4, regions: 14, client: 9, growth: 6,
 		prepare: onCounters(func(c *cluster, i int, keys [][]byte) error {
 			var g errgroup.Group
 			g.Go(func() error { return c.addToBoth(keys, func(*client.Tx) {}) })
@@ -44,7 +45,7 @@ var _ = register("counters",
 		}),
 	},
 	operation{
-		name: "API: N commits at once add to two ranges", n: 4, regions: 3, client: 1,
+		name: "API: N commits at once add to two ranges", n: 4, regions: 5, client: 3,
 		prepare: func(c *cluster, n int) func() {
 			var issued uint64
 			call := onCounters(func(c *cluster, _ int, keys [][]byte) error {
@@ -60,14 +61,19 @@ var _ = register("counters",
 func onCounters(call func(c *cluster, i int, keys [][]byte) error) func(*cluster, int) func() {
 	return func(c *cluster, n int) func() {
 		_, keys := c.wide(3)
+		c.wantAll(keys)(c.db.GetAll(c.ctx, keys...)) // both clients look up the ranges
+		c.apiRead(keys)
 		return func() {
 			var g errgroup.Group
 			for i := range n {
 				g.Go(func() error { return call(c, i, keys) })
 			}
 			c.must(g.Wait())
-			sums, err := c.db.GetAll(c.ctx, keys[:2]...)
-			c.must(err)
+			var sums []client.Result
+			c.must(c.db.View(c.ctx, func(r client.Reader) (err error) {
+				sums, err = r.GetAll(keys[:2]...)
+				return err
+			}))
 			c.equal("the sums", []string{string(sums[0].Value), string(sums[1].Value)}, []int{1 + n, 1 + n})
 		}
 	}

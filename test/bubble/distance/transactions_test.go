@@ -39,7 +39,8 @@ var _ = register("transactions",
 		}),
 	},
 	operation{
-		name: "Go: Txn, add to N ranges", n: 10, regions: 4, client: 2,
+		// It grows for the same reason.
+		name: "Go: Txn, add to N ranges", n: 10, regions: 4, client: 2, growth: 2,
 		prepare: onRanges(func(c *cluster, keys [][]byte) {
 			c.must(c.db.Txn(c.ctx, func(tx *client.Tx) error {
 				for _, key := range keys {
