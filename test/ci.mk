@@ -67,6 +67,7 @@ vet:
 	$(GO) vet -tags canary $(PLANTED)
 	$(GO) vet -tags interleave ./test/bubble/interleave
 	cd cmd/flotilla-loadtest/postgres && $(GO) vet .
+	cd examples/opentelemetry && $(GO) vet .
 staticcheck:
 	GOGC=300 $(TOOL) honnef.co/go/tools/cmd/staticcheck ./...
 actionlint:
@@ -102,6 +103,7 @@ test-unit: ## the house rules, and the unit tests of the node and the Go client
 test-tools: ## the unit tests of the command line, backups, the other tools and the examples
 	@command -v promtool >/dev/null || echo "$@: SKIPPED without promtool: alert rules and dashboard queries"
 	$(UNIT) -timeout 10m -skip '$(EXHAUSTIVE)' $(call except,$(TOOLING),$(SEPARATE))
+	cd examples/opentelemetry && $(UNIT) -timeout 10m
 
 .PHONY: test-unit-rest
 test-unit-rest: ## the placement simulator, costly unit tests, the fake clock, the models, and the store with encryption
