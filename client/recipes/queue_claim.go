@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"strconv"
 	"time"
@@ -115,18 +116,32 @@ func (q *Queue) claim(
 	if o, err = o.withDefaults(); err != nil {
 		return nil, idle, err
 	}
+	for {
+		jobs, idle, err = q.tryClaim(ctx, n, o)
+		if !errors.Is(err, errTaken) {
+			return jobs, idle, err
+		}
+		q.noteClaim(true)
+	}
+}
+
+// errTaken ends a claim's transaction after a conflict. Its retry would choose other jobs, but hold
+// a reservation on those that it has lost, so that all their losers would commit one at a time.
+var errTaken = errors.New("another consumer has taken the job")
+
+func (q *Queue) tryClaim(
+	ctx context.Context, n int, o ClaimOptions,
+) (jobs []*Job, idle idleQueue, err error) {
 	tried := false
-	err = q.c.Txn(ctx, func(tx *client.Tx) error {
+	err = q.c.Txn(ctx, func(tx *client.Tx) (err error) {
 		if tried {
-			q.noteClaim(true)
+			return errTaken
 		}
 		began := localTime()
 		var found []storedJob
-		var err error
 		if found, tried, err = q.choose(tx, n); err != nil {
 			return err
 		}
-		jobs = nil
 		for _, j := range found {
 			if job := q.claimJob(tx, j, o); job != nil {
 				job.began, jobs = began, append(jobs, job)
@@ -148,11 +163,11 @@ func (q *Queue) claim(
 
 // noteClaim adapts the spread. Consumers that all claimed the first item would commit one at a
 // time, so each begins at a random distance from the head. The spread is zero without contention,
-// and otherwise settles where about one claim in ten conflicts.
+// and otherwise settles where about one claim in twenty conflicts.
 func (q *Queue) noteClaim(conflicted bool) {
 	spread := q.spread.Load() // a lost update does no harm
 	if conflicted {
-		q.spread.Store(min(2*spread+2, maxSpread))
+		q.spread.Store(min(4*spread+4, maxSpread))
 	} else {
 		q.spread.Store(spread * 15 / 16)
 	}
@@ -185,13 +200,22 @@ func (q *Queue) choose(tx *client.Tx, n int) (jobs []storedJob, tried bool, _ er
 	if err := q.raiseFloor(tx, floor, items[0].id); err != nil {
 		return nil, true, err
 	}
-	run := randomRun(items, forItems)
-	items, err = q.firstItems(tx, q.item(run[0].id), q.item(run[len(run)-1].id+1), len(run))
+	items, err = q.readItems(tx, randomRun(items, forItems))
 	for _, j := range items {
 		tx.Delete(q.item(j.id))
 		tx.Put(numberKey(q.bodies, j.id), j.body)
 	}
 	return append(jobs, items...), true, err
+}
+
+// readItems reads the bodies of consecutive items. Only a scan can stop at takeBytes, but a get
+// allows a parallel commit.
+func (q *Queue) readItems(tx *client.Tx, run []storedJob) ([]storedJob, error) {
+	if len(run) > 1 {
+		return q.firstItems(tx, q.item(run[0].id), q.item(run[len(run)-1].id+1), len(run))
+	}
+	r, err := tx.Get(q.item(run[0].id))
+	return []storedJob{{id: run[0].id, body: r.Value}}, err
 }
 
 // randomRun returns n consecutive elements.
