@@ -1,21 +1,23 @@
 package history
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"sort"
 )
 
 // Check returns the violations in a history. changes holds all versions of the keys, each key's in
-// order. A key that ends in "/n" is a counter, whose versions must count from 1 and need no writer.
+// order. Check sets the versions of the additions whose clients have not learned them.
 //
 // Every operation and every expiry is a vertex of a graph. Edges lead from a write to its readers
 // and to the next write, and from a current reader to the next write. The history is strictly
 // serializable if the graph has no cycle, and no path leads to an operation that had returned
-// before the path's first operation was called.
+// before the path's first operation was called. Additions commute; see additions.go.
 func Check(ops []*Op, keys []string, changes []Row) []Violation {
 	c := &checker{logs: map[string]keyLog{}, byValue: map[Row]int{}}
 	c.load(keys, changes)
+	c.checkSums(ops, keys)
 	writers := make([]*vertex, len(ops))
 	for i, o := range ops {
 		writers[i] = c.matchWrites(o)
@@ -41,6 +43,9 @@ func Check(ops []*Op, keys []string, changes []Row) []Violation {
 	for _, o := range ops {
 		if o.Order == View && o.Outcome == Succeeded {
 			c.checkView(o)
+		}
+		if o.Overflows {
+			c.checkOverflow(o)
 		}
 	}
 	c.solve()
@@ -79,7 +84,7 @@ func (c *checker) matchWrites(o *Op) (v *vertex) {
 	for _, w := range o.Writes {
 		i := c.find(w)
 		if i < 0 {
-			if !w.Absent && w.Value != "" {
+			if !w.Absent && (w.Value != "" || w.Delta != 0) {
 				missing++
 			}
 			continue
@@ -89,12 +94,17 @@ func (c *checker) matchWrites(o *Op) (v *vertex) {
 			c.fail(o, "was refused, but has written %v", w)
 		case e.writer != nil:
 			c.fail(o, "reports the same write as %v", e.writer)
+		case len(e.adders) > 0 && !o.commutes(w):
+			c.fail(o, "reports the same write as %v", e.adders[0])
 		default:
 			if v == nil {
 				v = c.newVertex(o, "")
 			}
-			e.writer = v
-			e.show(o)
+			if e.show(o); o.commutes(w) {
+				e.adders = append(e.adders, v)
+			} else {
+				e.writer = v
+			}
 		}
 	}
 	if missing > 0 && (v != nil || o.Outcome == Succeeded) {
@@ -123,14 +133,17 @@ func (c *checker) linkWrites(l keyLog) {
 		switch {
 		case e.expiry:
 			e.writer = c.newVertex(nil, fmt.Sprint("the expiry of ", l[i-1].Row))
+		case len(e.adders) > 0:
+			c.linkAdders(e)
 		case e.writer == nil:
-			if !e.Absent && !isCounter(e.Key) {
+			if !e.Absent {
 				c.failLog("has %v, which no client has written", e.Row)
 			}
 			e.writer = c.newVertex(nil, fmt.Sprintf("the change to %v at %d", e.Row, e.Version))
 		}
-		if i > 0 {
+		if e.first = cmp.Or(e.first, e.writer); i > 0 {
 			l[i-1].writer.precede(e.writer)
+			l[i-1].first.precede(e.first)
 		}
 	}
 }
@@ -140,7 +153,7 @@ func linkRead(v *vertex, l keyLog, first, last int) {
 	l[first].writer.precede(v)
 	l[first].show(v.op)
 	if last+1 < len(l) && v.op.current() {
-		v.precede(l[last+1].writer)
+		v.precede(l[last+1].first)
 	}
 }
 
@@ -232,7 +245,7 @@ func (r *reader) removed(key string, i int) {
 // date orders a read of an absent key between the first and the last absence that it can have seen.
 func (c *checker) date(a absence) {
 	l, v, first, last := c.logs[a.key], a.reader, -1, -1
-	from := sort.Search(len(l)-1, func(i int) bool { return l[i+1].writer.latest >= v.earliest })
+	from := sort.Search(len(l)-1, func(i int) bool { return l[i+1].first.latest >= v.earliest })
 	for i := from; i < len(l) && l[i].writer.earliest <= v.latest; i++ {
 		if l[i].Absent {
 			if last = i; first < 0 {

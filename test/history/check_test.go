@@ -2,6 +2,7 @@ package history
 
 import (
 	"fmt"
+	"math"
 	"strings"
 	"testing"
 
@@ -46,6 +47,27 @@ func (s *script) writes(o *Op, ms int64, keys ...string) *Op {
 func (s *script) expiring() {
 	s.writes(s.op(1, 2), 10, "x")
 	s.changes[0].Expires = 20
+}
+
+// adds gives an operation an addition to x. A version of 0 is unknown.
+func (s *script) adds(o *Op, ms, delta int64) *Op {
+	o.Writes = append(o.Writes, Row{Key: "x", Version: version(ms), Delta: delta})
+	return o
+}
+
+// sum stores a version of the counter x.
+func (s *script) sum(ms, value int64) Row {
+	r := Row{Key: "x", Value: fmt.Sprint(value), Version: version(ms)}
+	s.changes = append(s.changes, r)
+	return r
+}
+
+// reversed starts a history in which the later of two additions has the lower version. It returns
+// both states.
+func (s *script) reversed() (Row, Row) {
+	s.adds(s.op(2, 3), 20, 1)
+	s.adds(s.op(4, 5), 10, 2)
+	return s.sum(10, 2), s.sum(20, 3)
 }
 
 const (
@@ -147,6 +169,61 @@ var scripts = map[string]struct {
 	"a refused write": {func(s *script) { s.writes(s.op(1, 2), 10, "x").Outcome = Refused }, "was refused"},
 	"a lost write":    {func(s *script) { s.op(1, 2).Writes = []Row{saw("x", 10)} }, "has lost"},
 	"a dirty read":    {func(s *script) { s.op(1, 2, saw("x", 10)) }, "never committed"},
+	"additions against real time": {func(s *script) {
+		_, both := s.reversed()
+		s.op(1, 9, both)
+	}, ""},
+	"a get with only the later of two additions": {func(s *script) {
+		later, _ := s.reversed()
+		s.op(1, 9, later)
+	}, realTime},
+	"a past read with only the later of two additions": {func(s *script) {
+		later, _ := s.reversed()
+		s.snapshot(Past, 15, 1, 9, later)
+	}, ""},
+	"a returned sum without an acknowledged addition": {func(s *script) {
+		s.reversed()
+		s.ops[1].Writes[0].Value = "2"
+	}, realTime},
+	"a stale read that passes several additions": {func(s *script) {
+		s.adds(s.op(1, 9), 10, 1)
+		s.adds(s.op(1, 2), 20, 2)
+		s.op(3, 4, saw("x", 0))
+		s.sum(10, 1)
+		s.sum(20, 3)
+	}, "no order allows"},
+	"additions that share a version": {func(s *script) {
+		s.adds(s.op(1, 9), 10, 1)
+		s.adds(s.op(1, 9), 0, 2).Outcome = Unknown
+		s.adds(s.op(1, 9), 0, 4).Outcome = Unknown
+		s.adds(s.op(1, 9), 0, 8).Outcome = Unknown
+		s.sum(10, 11)
+	}, ""},
+	"a repeated addition": {func(s *script) {
+		s.adds(s.op(1, 9), 0, 1).Outcome = Unknown
+		s.sum(10, 1)
+		s.sum(20, 2)
+	}, "no client has written"},
+	"a wrong sum":     {func(s *script) { s.adds(s.op(1, 2), 10, 1); s.sum(10, 2) }, "the additions with"},
+	"a lost addition": {func(s *script) { s.adds(s.op(1, 2), 10, 1) }, "has lost"},
+	"a refused addition": {func(s *script) {
+		s.adds(s.op(1, 2), 0, 1).Outcome = Refused
+		s.sum(10, 1)
+	}, "was refused"},
+	"an overflow": {func(s *script) {
+		s.adds(s.op(1, 2), 10, math.MaxInt64)
+		s.adds(s.op(1, 2), 20, 1)
+		s.sum(10, math.MaxInt64)
+		s.sum(20, math.MinInt64)
+	}, "is an overflow"},
+	"an overflow error without a cause": {func(s *script) {
+		s.adds(s.op(1, 2), 10, math.MaxInt64)
+		s.adds(s.op(3, 4), 20, -5)
+		s.sum(10, math.MaxInt64)
+		s.sum(20, math.MaxInt64-5)
+		o := s.adds(s.op(5, 6), 0, 1)
+		o.Outcome, o.Overflows = Refused, true
+	}, "no state during the call"},
 	"a watch without a change": {func(s *script) {
 		s.writes(s.op(1, 2), 10, "x")
 		s.snapshot(Stale, 15, 3, 4)

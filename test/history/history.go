@@ -50,11 +50,19 @@ type Row struct {
 	Version    uint64 // 0 if it is not known
 	Absent     bool
 	Expires    int64 // in Unix milliseconds, or 0
+
+	// Delta makes a write an addition. It must be so random that no other set of additions has the
+	// same sum. Value is then the sum if the call has returned it, and otherwise empty.
+	Delta  int64
+	HasTTL bool // the addition gives the counter an expiry if it has none
 }
 
 func (r Row) String() string {
 	if r.Absent {
 		return r.Key + " absent"
+	}
+	if r.Value == "" && r.Delta != 0 {
+		return fmt.Sprintf("%s%+d", r.Key, r.Delta)
 	}
 	if r.Value == "" {
 		return fmt.Sprint(r.Key, "@", r.Version)
@@ -77,6 +85,7 @@ type Op struct {
 	Count         *int     // how many of those exist
 	Removes       bool     // the implied rows are deleted or overwritten when it returns
 	Gone          []Row    // so are these
+	Overflows     bool     // it was refused because a counter or a sum is not a 64-bit integer
 
 	// Watched is set for a batch of a watch, which has all changes to these keys in
 	// (After, Snapshot].

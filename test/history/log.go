@@ -3,8 +3,6 @@ package history
 import (
 	"math"
 	"sort"
-	"strconv"
-	"strings"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
@@ -14,7 +12,11 @@ type entry struct {
 	Row
 	expiry bool // the previous value has expired; Version is that value's
 	writer *vertex
-	shown  *Op // the first operation to return after it wrote or read this state
+	// adders wrote the entry with additions that commute. There is then no single writer: first
+	// precedes them and all later writes, and writer follows them and all earlier writes.
+	adders []*vertex
+	first  *vertex // otherwise the same as writer
+	shown  *Op     // the first operation to return after it wrote or read this state
 }
 
 // show records that a client has learned of the entry from o.
@@ -62,8 +64,6 @@ func (l keyLog) expire(by uint64) keyLog {
 	return append(l, &entry{Row: gone, expiry: true})
 }
 
-func isCounter(key string) bool { return strings.HasSuffix(key, "/n") }
-
 // load builds the logs of the keys.
 func (c *checker) load(keys []string, changes []Row) {
 	for _, key := range keys {
@@ -75,8 +75,7 @@ func (c *checker) load(keys []string, changes []Row) {
 			continue
 		}
 		last := l[len(l)-1]
-		n, _ := strconv.Atoi(last.Value)
-		if r.Version <= last.Version || isCounter(r.Key) && r.Value != strconv.Itoa(n+1) {
+		if r.Version <= last.Version {
 			c.failLog("has %v at %d after %v at %d", r, r.Version, last.Row, last.Version)
 		}
 		l = l.expire(r.Version)

@@ -58,6 +58,9 @@
 //   - A view has every write that was acknowledged or read before it began. A read-only transaction
 //     does not fail for contention, and holds do not deadlock (holdcheck.go). The flag -sim.reads
 //     selects short runs that check only this item and the previous one (focus.go, scenes.go).
+//   - The flag -sim.additions selects such runs with hot counters (additions.go). Each version of a
+//     counter is exactly its predecessor plus the additions that committed at its timestamp, and
+//     an addition is refused for an overflow only if the counter's value explains that.
 //   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
 //     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
 //     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).

@@ -75,6 +75,9 @@ func (z *dormancy) checkMark(n *node, r *store.ReplicaState) {
 		}
 		stored = held // see multiraft/sleep_log.go
 	}
+	if truncated < r.Applied.Index && n.upgraded && stored == "" {
+		stored = held // the replica may have been dormant since before the upgrade
+	}
 	if held != "" && held != stored {
 		z.sim.fail("%s has a mark of %s in memory that is not on its disk", n, id)
 	}

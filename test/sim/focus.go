@@ -2,6 +2,7 @@ package sim
 
 import (
 	"bytes"
+	"errors"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/proto/adminpb"
@@ -9,7 +10,7 @@ import (
 )
 
 // Focus selects a short run that has only the transactors, and checks only their history. It is
-// for reads that span ranges.
+// for reads that span ranges, and for additions (additions.go).
 type Focus uint8
 
 const (
@@ -87,12 +88,22 @@ func (s *Sim) runFocused() {
 	} else {
 		s.work()
 	}
+	s.adding.begin()
 	s.watch()
 	if s.wait(s.options.Duration); s.err != nil {
 		return
 	}
 	s.quiet, s.holds.on = true, false
-	s.heal()
+	if s.heal(); !s.awaitTransactions() || !s.adding.finish() {
+		return
+	}
+	if err := errors.Join(s.txnHistory.check(), s.backups.check()); err != nil {
+		s.fail("%v", err)
+	}
+}
+
+// awaitTransactions waits until no call of a transactor is open, and no lock is left.
+func (s *Sim) awaitTransactions() bool {
 	for end := s.loop.now + convergeTimeout; s.err == nil; {
 		if s.wait(500 * time.Millisecond); !s.transacting() && s.leftovers() == nil {
 			break
@@ -100,11 +111,7 @@ func (s *Sim) runFocused() {
 			s.fail("calls or locks remain after healing: %v\n%s", s.leftovers(), s.describe())
 		}
 	}
-	if s.err == nil {
-		if err := s.txnHistory.check(); err != nil {
-			s.fail("%v", err)
-		}
-	}
+	return s.err == nil
 }
 
 // spreadKeys gives most transaction keys a range of their own, and scatters those.

@@ -32,7 +32,7 @@ func (s *Sim) leaseholder(key []byte) *node {
 	return nil
 }
 
-// txnsAt returns the lock on a key, if any, and the records anchored there.
+// txnsAt returns the locks on a key, and the records anchored there.
 func (n *node) txnsAt(key []byte) ([]mvcc.Lock, []mvcc.Record) {
 	locks, records, err := mvcc.Txns(n.store.State().DB(), key, append(bytes.Clone(key), 0))
 	if err != nil {
@@ -42,6 +42,7 @@ func (n *node) txnsAt(key []byte) ([]mvcc.Lock, []mvcc.Record) {
 }
 
 // checkRecords verifies that every committed transaction with a remaining lock has a commit record.
+// An addition that is marked as committed needs none.
 func (s *Sim) checkRecords() {
 	for _, k := range txnKeys() {
 		key := userKey("%s", k)
@@ -52,6 +53,9 @@ func (s *Sim) checkRecords() {
 		locks, _ := n.txnsAt(key)
 		for i := range locks {
 			l := &locks[i]
+			if l.CommittedAt != 0 {
+				continue
+			}
 			anchor := s.leaseholder(l.Anchor)
 			if anchor == nil || !anchor.hasCommitted(l) {
 				continue
@@ -122,7 +126,8 @@ func (d *deadlocks) observe(n *node, r *kv.Request, done func(*kv.Response)) fun
 
 // check searches for a cycle of waiting transactions. It ignores locks acquired after a request
 // arrived: the request may not be waiting for such a lock, but may already have been rejected, with
-// the response still waiting for a quorum.
+// the response still waiting for a quorum. Nor need an addition be waiting for a shared lock; calm
+// runs find the deadlocks of those (holdcheck.go).
 func (d *deadlocks) check() {
 	d.stuck = slices.DeleteFunc(d.stuck, func(w *waiter) bool {
 		return w.answered || w.n.incarnation != w.incarnation
@@ -137,7 +142,7 @@ func (d *deadlocks) check() {
 			key := w.request.Ops[i].Key
 			locks, _ := w.n.txnsAt(key)
 			if len(locks) == 0 || locks[0].At > w.arrived ||
-				txnOf(locks[0].Version.Identity) == me {
+				txnOf(locks[0].Version.Identity) == me || locks[0].Shared && w.request.Ops[i].Add {
 				continue
 			}
 			owner := txnOf(locks[0].Version.Identity)

@@ -112,6 +112,7 @@ const (
 	concernCold
 	concernFocus
 	concernFinalize
+	concernAdditions
 )
 
 func stream(seed uint64, concern uint64) *rand.Rand {

@@ -35,7 +35,10 @@ type txnOp struct {
 	reads      []history.Row
 	readAt     hlc.Timestamp // 0 if it is not known
 	wrote      []string
-	adds       []string      // the counters that it increments
+	deleted    string        // the key of wrote that it deletes, if any
+	adds       []string      // the counters to which it adds
+	addition   history.Row   // what it adds to each of them
+	overflows  bool          // it was refused because of a counter's value
 	at         hlc.Timestamp // timestamp of its versions; 0 if none or unknown
 }
 
@@ -49,6 +52,7 @@ func (d *txnOp) observed() *history.Op {
 	o := &history.Op{
 		Kind: d.name + " " + d.value, Order: d.order, Reads: d.reads, Snapshot: uint64(d.readAt),
 		Call: int64(d.start), Return: int64(d.end), Began: time.Time{}.Add(d.start),
+		Overflows: d.overflows,
 	}
 	switch {
 	case d.failed:
@@ -91,6 +95,9 @@ func (c *txnHistory) begin(name string) *txnOp {
 	d := &txnOp{
 		name: name, value: fmt.Sprintf("t%d", len(c.ops)), start: c.sim.loop.now, end: never,
 	}
+	if d.addition.Delta = 1; c.sim.adding != nil {
+		c.sim.adding.draw(d)
+	}
 	c.ops = append(c.ops, d)
 	c.byValue[d.value] = d
 	return d
@@ -114,16 +121,19 @@ func (c *txnHistory) wrote(d *txnOp, r *kv.Response) {
 // collect reads new versions from the stores.
 func (c *txnHistory) collect() {
 	for _, n := range c.sim.machines {
-		if n.store == nil {
-			continue
+		if n.store != nil {
+			c.collectFrom(n)
 		}
-		if c.upTo[n] == nil {
-			c.upTo[n] = map[string]hlc.Timestamp{}
-		}
-		for _, k := range txnKeys() {
-			if err := c.collectKey(n, k); err != nil {
-				c.sim.fail("read the versions of %s on %s: %v", k, n, err)
-			}
+	}
+}
+
+func (c *txnHistory) collectFrom(n *node) {
+	if c.upTo[n] == nil {
+		c.upTo[n] = map[string]hlc.Timestamp{}
+	}
+	for _, k := range txnKeys() {
+		if err := c.collectKey(n, k); err != nil {
+			c.sim.fail("read the versions of %s on %s: %v", k, n, err)
 		}
 	}
 }
@@ -171,8 +181,10 @@ func (c *txnHistory) found(n *node, key string, at hlc.Timestamp, v *mvcc.Versio
 		return
 	}
 	c.versions[key][at] = row
+	c.sim.adding.noteWriters(key, at, v)
 	switch {
 	case v.Tombstone:
+	case d == nil && c.sim.adding != nil: // a sum, which package history checks
 	case d == nil || !slices.Contains(d.wrote, key):
 		c.sim.fail("%s has %q in %s at %d, which no operation wrote", n, v.Value, key, at)
 	case d.at != 0 && d.at != at:
@@ -193,6 +205,10 @@ func (c *txnHistory) check() error {
 	for _, d := range c.ops {
 		o := d.observed()
 		ops = append(ops, o)
+		if c.sim.adding != nil && len(d.adds) > 0 {
+			o.Writes = d.writesWithAdditions()
+			continue
+		}
 		if d.at == 0 {
 			continue // it has had no effect, or is a deletion with an unknown outcome
 		}
@@ -221,11 +237,12 @@ func (c *txnHistory) check() error {
 	if found := history.Check(ops, txnKeys(), changes); len(found) > 0 {
 		return found[0]
 	}
-	return nil
+	c.sim.adding.countCoverage(ops)
+	return c.sim.adding.checkWriters()
 }
 
 // released checks a request to delete a commit record: no leader may still hold one of the
-// transaction's locks.
+// transaction's locks, unless it is marked as committed.
 func (c *txnHistory) released(r *kv.Request) {
 	if r.Verb != kv.VerbResolve || r.Flags&kv.FlagDone == 0 {
 		return
@@ -241,8 +258,8 @@ func (c *txnHistory) released(r *kv.Request) {
 				c.sim.fail("read the locks of %s: %v", n, err)
 			}
 			for i := range locks {
-				id := locks[i].Version.Identity
-				if id.Client == r.Identity.Client && id.Sequence == r.Identity.Sequence {
+				l := &locks[i]
+				if txnOf(l.Version.Identity) == txnOf(r.Identity) && l.CommittedAt == 0 {
 					c.sim.fail("the commit record at %d is being deleted, but %s still has its lock on %s",
 						r.Timestamp, n, k)
 				}

@@ -39,7 +39,9 @@ type Options struct {
 	Focus      Focus
 	// Calm is set for a focused run without faults, in which every read must make progress.
 	Calm bool
-	// Finalize is when the clients learn that all nodes have quiet reads and holds.
+	// Additions is set for a focused run in which the transactors' keys are counters.
+	Additions bool
+	// Finalize is when the nodes raise their cluster version, and the clients learn of it.
 	Finalize   time.Duration
 	Sessions   int       // number of clients with sessions
 	Gateways   int       // number of clients that deliver requests with single-use IDs

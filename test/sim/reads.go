@@ -14,6 +14,7 @@ func (n *node) submit(r *kv.Request, done func(*kv.Response)) {
 	done = n.sim.checker.acks.checkTimestamp(n, r, done)
 	done = n.sim.deadlocks.observe(n, r, done)
 	done = n.sim.holds.observe(n, r, done)
+	done = n.sim.adding.observe(r, done)
 	if r.ID%2 == 0 {
 		n.table.Submit(r, done)
 		return

@@ -15,6 +15,11 @@ import (
 //	V  a view                          E  a put that expires  U  one that only reads the first
 //	G  a get                           S  a pause             L  a change of the key's leader
 //
+// With Options.Additions there are also:
+//
+//	A  a transaction that adds to all  I  Client.Add          O  a transaction that only reads
+//	B  one that adds to the first, and puts the others
+//
 // Under steady load few rounds are quiet, and frames keep the clocks together, so most mistakes in
 // the quiet check stay hidden. These scenes each need one rule; other scenes are random.
 func directedScenes() []string {
@@ -44,12 +49,15 @@ type scenes struct {
 }
 
 func (x *scenes) script() []string {
-	if list := directedScenes(); chance(x.rand, 0.7) {
+	list, letters := directedScenes(), "PPPEGGTTURRRVSL"
+	if x.sim.adding != nil {
+		list, letters = scenesWithAdditions(), "AAAABBBPPEGGIORRUVSL"
+	}
+	if chance(x.rand, 0.7) {
 		return strings.Split(list[x.rand.IntN(len(list))], "|")
 	}
 	sessions := make([]string, 2+x.rand.IntN(maxSessions-1))
 	for range 3 + x.rand.IntN(6) {
-		const letters = "PPPEGGTTURRRVSL"
 		step := []byte{' ', letters[x.rand.IntN(len(letters))]}
 		for _, key := range x.rand.Perm(3)[:2+x.rand.IntN(2)] {
 			step = append(step, byte('0'+key))
@@ -120,7 +128,19 @@ func (x *scenes) step(clients []*transactor, steps []string, done func()) {
 		return
 	}
 	t.open, t.then = true, then
-	switch letter {
+	x.operate(t, letter, keys)
+}
+
+func (x *scenes) operate(t *transactor, letter byte, keys []string) {
+	switch s := x.sim; letter {
+	case 'A':
+		t.transact(&plan{adds: keys})
+	case 'B':
+		t.transact(&plan{adds: keys[:1], writes: keys[1:]})
+	case 'I':
+		t.add(keys[0])
+	case 'O':
+		t.transact(&plan{reads: keys[:1]})
 	case 'R':
 		t.readStrictly(keys)
 	case 'V':

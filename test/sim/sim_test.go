@@ -21,6 +21,7 @@ var (
 	backupFlag = flag.Bool("sim.backups", false, "run a backup in each run without a disk rollback")
 	limitFlag  = flag.Bool("sim.limits", false, "limit the loaded replicas in each run")
 	readsFlag  = flag.Bool("sim.reads", false, "short runs that check only reads of several keys, and their writers")
+	addsFlag   = flag.Bool("sim.additions", false, "short runs that check only counters, and their readers")
 	logsFlag   = flag.Bool("sim.logs", false, "TestReplay shows the nodes' logs, too")
 )
 
@@ -67,6 +68,15 @@ var sometimesInReads = []string{
 	"holds", "snapshots_by_scan", "snapshots_by_GetAll", "snapshots_by_Txn", "snapshots_by_view",
 }
 
+// sometimesInAdditions is like sometimes, for -sim.additions.
+var sometimesInAdditions = []string{
+	"additions_checked", "additions_with_locks", "additions_with_a_sum", "additions_with_a_ttl",
+	"additions_with_overlapping_locks", "additions_out_of_lock_order", "additions_that_share_a_version",
+	"additions_without_an_answer", "additions_that_overflow", "follower_reads_of_counters",
+	"coordinators_died", "transactions_abandoned", "elections", "merges", "replies_lost",
+	"requests_applied", "requests_found", "changes_watched", "backup_moments_restored",
+}
+
 // sometimesWithoutRollbacks is like sometimes, for the features that -sim.rewind disables.
 var sometimesWithoutRollbacks = []string{
 	"expiries_checked",
@@ -83,8 +93,8 @@ var sometimesWithCorrections = []string{
 }
 
 func replayCommand(seed uint64) string {
-	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -sim.limits=%v -sim.reads=%v -v",
-		seed, *stormFlag, *rewindFlag, *backupFlag, *limitFlag, *readsFlag)
+	return fmt.Sprintf("go test ./test/sim -run TestReplay -sim.seed=%d -sim.storm=%v -sim.rewind=%v -sim.backups=%v -sim.limits=%v -sim.reads=%v -sim.additions=%v -v",
+		seed, *stormFlag, *rewindFlag, *backupFlag, *limitFlag, *readsFlag, *addsFlag)
 }
 
 // withStorm adds faults and calls to a run, so that leases change often.
@@ -97,6 +107,9 @@ func withStorm(o Options) Options {
 func options(seed uint64) Options {
 	if *readsFlag {
 		return deriveFocused(seed)
+	}
+	if *addsFlag {
+		return deriveAdditions(seed)
 	}
 	o := Derive(seed)
 	if *limitFlag {
@@ -155,6 +168,9 @@ func TestSeeds(t *testing.T) {
 	}
 	if *readsFlag {
 		wanted = sometimesInReads
+	}
+	if *addsFlag {
+		wanted = slices.Concat(sometimesInReads, sometimesInAdditions)
 	}
 	for _, name := range wanted {
 		if total[name] == 0 {

@@ -24,6 +24,7 @@ type singleUseRequest struct {
 	writes  []kv.Op
 	decided bool
 	version hlc.Timestamp // 0 if it was aborted
+	op      *txnOp        // nil if the request is not in the history
 }
 
 func (s *Sim) beginGateways() {
@@ -56,7 +57,10 @@ func (x *gateways) next(c *client) {
 
 func (x *gateways) key() []byte { return userKey("%so", txnKeys()[x.rand.IntN(len(txnKeys()))]) }
 
-func (x *gateways) issue(now hlc.Timestamp) {
+func (x *gateways) newRequest(now hlc.Timestamp) *singleUseRequest {
+	if x.sim.adding != nil {
+		return x.sim.adding.newRequest(now)
+	}
 	r := &singleUseRequest{
 		SingleUse: kv.SingleUse{Hash: x.rand.Uint64() | 1, Key: x.key(), Issued: now},
 	}
@@ -65,6 +69,11 @@ func (x *gateways) issue(now hlc.Timestamp) {
 	for _, key := range slices.CompactFunc(keys, bytes.Equal) {
 		r.writes = append(r.writes, kv.Op{Key: key, Value: []byte("1"), Add: chance(x.rand, 0.3)})
 	}
+	return r
+}
+
+func (x *gateways) issue(now hlc.Timestamp) {
+	r := x.newRequest(now)
 	for _, c := range x.clients {
 		x.sim.loop.after(between(x.rand, 0, time.Millisecond<<x.rand.IntN(14)), func() {
 			switch {
@@ -107,6 +116,9 @@ func (x *gateways) abort(c *client, r *singleUseRequest) {
 func (x *gateways) learn(r *singleUseRequest, version hlc.Timestamp, counter string) {
 	if r.decided && r.version != version {
 		x.sim.fail("request %x got the versions %d and %d, where 0 is an abort", r.Hash, r.version, version)
+	}
+	if d := r.op; d != nil && !r.decided {
+		d.end, d.at, d.failed = x.sim.loop.now, version, version == 0
 	}
 	r.decided, r.version = true, version
 	x.sim.count(counter)

@@ -97,7 +97,7 @@ func isCommitStep(r *kv.Request) bool {
 // stall delays a coordinator's requests just before or after its commit, often for so long that
 // nodes consider it dead.
 func (m *faultInjector) stall(c *client, _ *node, r *kv.Request) bool {
-	staged := r.Verb == kv.VerbLock && r.Flags == kv.FlagStage
+	staged := r.Verb == kv.VerbLock && r.Flags&kv.FlagStage != 0
 	if len(r.Others) == 0 && r.Flags != kv.FlagCommit && !staged || chance(m.rand, 0.5) {
 		return false
 	}

@@ -25,11 +25,13 @@ type plan struct {
 	writes     []string
 	deletes    bool          // the last write is a deletion
 	byRange    bool          // that deletion uses DeleteRange
-	adds       []string      // the counters to increment
+	adds       []string      // the counters to add to
 	unchecked  string        // a key to read without a conflict, if any
 	pause      time.Duration // maximum time between the reads and the writes
 	explicit   bool          // Begin and Commit replace Txn
 }
+
+func (p *plan) readOnly() bool { return len(p.writes) == 0 && len(p.adds) == 0 }
 
 // plan returns a random read-only, write-only or read-write transaction.
 func (t *transactor) plan() *plan {
@@ -93,7 +95,7 @@ type txn struct {
 // transact runs a plan with the production transaction code, in a coroutine.
 func (t *transactor) transact(p *plan) {
 	x := &txn{plan: p, t: t, env: t.env, maxAttempts: 6, earliest: t.s.loop.now}
-	if chance(t.rand, 0.1) || len(p.writes) == 0 {
+	if chance(t.rand, 0.1) || p.readOnly() {
 		x.maxAttempts = math.MaxInt
 	}
 	x.env.txn, x.deadline = x, t.s.loop.now+txnTimeout
@@ -197,13 +199,14 @@ func (x *txn) write() error {
 			x.tx.PutWith([]byte(name), []byte(x.d.value), options...)
 		case !x.byRange:
 			x.tx.Delete([]byte(name))
+			x.d.deleted = name
 		default:
 			// The read counts as validated, because DeleteRange must depend on the key.
 			read, err := readUnchecked(x.tx.NoConflict(), name)
 			if err != nil {
 				return err
 			}
-			x.d.reads = append(x.d.reads, read)
+			x.d.reads, x.d.deleted = append(x.d.reads, read), name
 			if n, err := x.tx.DeleteRange([]byte(name), []byte(name+"\x00")); err != nil {
 				return err
 			} else if n == 0 {
@@ -211,8 +214,12 @@ func (x *txn) write() error {
 			}
 		}
 	}
+	var options []flotilla.CompareOption
+	if ttl := x.t.s.adding.ttl(x.d, x.adds); ttl > 0 {
+		options = append(options, flotilla.TTL(ttl))
+	}
 	for _, name := range x.adds {
-		x.tx.Add([]byte(name), 1)
+		x.tx.Add([]byte(name), x.d.addition.Delta, options...)
 	}
 	x.d.wrote, x.d.adds = wrote, x.adds
 	return nil
@@ -235,7 +242,9 @@ func (x *txn) get() error {
 		if err != nil && !errors.Is(err, flotilla.ErrNotFound) {
 			return err
 		}
-		x.d.reads = append(x.d.reads, keyRead(name, r.Version))
+		read := keyRead(name, r.Version)
+		read.Value = string(r.Value)
+		x.d.reads = append(x.d.reads, read)
 	}
 	return nil
 }
@@ -274,7 +283,7 @@ func (x *txn) recordSnapshot(reads []history.Row) {
 func (x *txn) checkReadOnly(err error) {
 	s := x.t.s
 	switch {
-	case len(x.writes) > 0 || x.explicit || x.cancelled:
+	case !x.readOnly() || x.explicit || x.cancelled:
 	case s.options.Calm && (err != nil && !s.quiet || x.attempts > 2):
 		s.fail("a read-only transaction took %d attempts without a fault, and returned %v: %s",
 			x.attempts, err, x.d)
@@ -291,11 +300,13 @@ func (x *txn) finish(err error) {
 	t, s := x.t, x.t.s
 	x.checkReadOnly(err)
 	switch {
-	case err == nil && len(x.writes) > 0:
+	case err == nil && !x.readOnly():
 		s.txnHistory.wrote(x.d, &kv.Response{Timestamp: hlc.Timestamp(x.tx.Version())})
 	case err == nil:
 		x.d.end = s.loop.now
-	case !errors.Is(err, flotilla.ErrUnknownOutcome) || len(x.d.wrote) == 0:
+	case errors.Is(err, flotilla.ErrInvalid) && len(x.d.adds) > 0:
+		x.d.failed, x.d.overflows, x.d.end = true, true, s.loop.now
+	case !errors.Is(err, flotilla.ErrUnknownOutcome) || len(x.d.wrote)+len(x.d.adds) == 0:
 		x.d.failed = true
 	}
 	if err != nil || len(x.writes) < 2 || !chance(t.rand, s.options.Txns.ReadsBack) {

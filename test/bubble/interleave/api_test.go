@@ -11,7 +11,10 @@ import (
 )
 
 func apiWriters() []action {
-	return []action{{"api commit", apiCommit}, {"api txn", apiTxn}, {"api session put", apiSessionPut}}
+	return []action{
+		{"api commit", apiCommit}, {"api txn", apiTxn}, {"api session put", apiSessionPut},
+		{"api repeated add", apiRepeatedAdd},
+	}
 }
 
 func apiReaders() []action {
@@ -96,6 +99,7 @@ func (c *call) commitAPI(o *history.Op, request *apipb.CommitRequest, session ui
 		}
 		request.Writes = append(request.Writes, write)
 	}
+	o.Writes = append(o.Writes, addInRequest(request, c.mayAdd())...)
 	if chance(0.5) {
 		request.RequestId, request.Issued = c.value(), max(request.Snapshot, c.newestSeen(c.key).Version)
 		request.SingleUseId = request.Issued != 0 && chance(0.7)

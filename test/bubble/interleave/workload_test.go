@@ -90,7 +90,7 @@ type call struct {
 	ctx     context.Context
 	kind    string
 	client  *client.Client
-	key     string // one of the burst's registers
+	key     string // one of the burst's registers, or a counter for a read
 	follows bool   // it reacts to another call, and causes no further one
 }
 
@@ -164,7 +164,7 @@ func (c *call) record(o *history.Op, outcome history.Outcome) {
 	}
 	c.background.Go(func() {
 		c.do(c.burst, a, func(next *call) {
-			if next.follows = true; slices.Contains(c.registers(), key) {
+			if next.follows = true; slices.Contains(c.registers(), key) || isCounter(key) {
 				next.key = key
 			}
 		})

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"math/rand/v2"
 	"slices"
-	"strconv"
 	"sync"
 	"time"
 
@@ -20,7 +19,7 @@ func clientWriters() []action {
 	return []action{
 		{"put", put}, {"ttl put", putWithTTL}, {"guarded put", guardedPut}, {"delete", deleteKey},
 		{"cas", compareAndSwap}, {"add", add}, {"batch", batch}, {"atomic", atomicBatch},
-		{"blind txn", blindTxn}, {"txn", readWriteTxn}, {"explicit txn", explicitTxn},
+		{"blind txn", blindTxn}, {"txn", readWriteTxn}, {"explicit txn", explicitTxn}, {"add txn", addTxn},
 		{"delete range", deleteRange}, {"session put", sessionPut}, {"bulk load", bulkLoad},
 	}
 }
@@ -112,14 +111,6 @@ func (c *call) expectedVersion(key string) uint64 {
 func compareAndSwap(c *call) { c.swap(c.expectedVersion(c.key)) }
 func failingCAS(c *call)     { c.swap(1) }
 
-func add(c *call) {
-	o, counter := c.begin(history.Strict), group(c.key)+"n"
-	if sum, err := c.client.Add(c.ctx, []byte(counter), 1); err == nil {
-		o.Writes = []history.Row{{Key: counter, Value: strconv.FormatInt(sum, 10)}}
-		c.finish(o, nil)
-	}
-}
-
 // plan returns writes to keys. One in eight is a deletion, but never the first, whose value tells
 // the checker whether they were applied.
 func (c *call) plan(keys []string) (writes []history.Row) {
@@ -162,11 +153,13 @@ func atomicBatch(c *call) {
 	c.finish(o, err)
 }
 
-func blindTxn(c *call)     { c.txn(func(*history.Op, reader) error { return nil }) }
-func readWriteTxn(c *call) { c.txn(c.someReads()) }
+func noReads(*history.Op, reader) error { return nil }
 
-func (c *call) txn(reads func(*history.Op, reader) error) {
-	o, writes := c.begin(history.Strict), c.someWrites()
+func blindTxn(c *call)     { c.txn(noReads, c.someWrites()) }
+func readWriteTxn(c *call) { c.txn(c.someReads(), c.someWrites()) }
+
+func (c *call) txn(reads func(*history.Op, reader) error, writes func(*client.Tx) []history.Row) {
+	o := c.begin(history.Strict)
 	var last *client.Tx
 	err := c.client.Txn(c.ctx, func(tx *client.Tx) error {
 		if earlier := *o; len(o.Writes) > 0 {
@@ -199,7 +192,7 @@ func explicitTxn(c *call) {
 
 // someWrites returns a function that writes new values to the same keys in each attempt.
 func (c *call) someWrites() func(*client.Tx) []history.Row {
-	keys, adds, expires := some(c.registers()), chance(0.2), chance(0.1)
+	keys, counters, expires := some(c.registers()), c.mayAdd(), chance(0.1)
 	return func(tx *client.Tx) []history.Row {
 		writes := c.plan(keys)
 		for _, w := range writes {
@@ -212,11 +205,7 @@ func (c *call) someWrites() func(*client.Tx) []history.Row {
 				tx.Put([]byte(w.Key), []byte(w.Value))
 			}
 		}
-		if counter := group(c.key) + "n"; adds {
-			tx.Add([]byte(counter), 1)
-			writes = append(writes, history.Row{Key: counter})
-		}
-		return writes
+		return append(writes, addIn(tx, counters)...)
 	}
 }
 
