@@ -21,6 +21,13 @@ func plantedTxns() []plantedCase {
 	return append(staged, []plantedCase{
 		{canary.ExpiryKeptBlindly, func(t *testing.T) bool { return !keepsTTLInBlindRange(t) }},
 		{canary.GetSkipsDrain, func(t *testing.T) bool { return newTally(t).getAcrossSkew() != "111" }},
+		{canary.AddsQueueUnsearched, func(t *testing.T) bool {
+			c := newTally(t)
+			c.lock(1)
+			queued := c.lock(10)
+			c.end(queued, queued.locked)
+			return !c.outcome(queued).Found
+		}},
 		{canary.TxnReadsUnlatched, func(t *testing.T) bool {
 			return newPair(t, nil).commitOverWriteInSpan().Code == kv.CodeOK
 		}},

@@ -197,7 +197,7 @@ func (t *sharedCounters) committedAt(key []byte, id kv.Identity) hlc.Timestamp {
 // hasAdditionOf reports whether a client has an addition to a key that may yet become a version.
 func (t *sharedCounters) hasAdditionOf(key string, client uint64) bool {
 	c := t.byKey[key]
-	return c != nil && c.byClient[client] > 0
+	return c != nil && c.byClient[client] > 0 && !canary.On(canary.AddsTwice)
 }
 
 // firstQueued returns the index of a read that has missed an addition which is queued behind the

@@ -94,6 +94,7 @@ test-invariants: ## Pebble's costly assertions, in the tests that test-race leav
 sim: ## simulated clusters with faults: FIRST=1 SEEDS=50 REWINDS=15
 	$(SIM) -sim.first=$(FIRST) -sim.seeds=$(SEEDS)
 	$(SIM_SEEDS) -sim.first=$(FIRST) -sim.seeds=$(REWINDS) -sim.rewind
+	$(SIM_SEEDS) -sim.first=$(FIRST) -sim.seeds=$$((4 * $(SEEDS))) -sim.additions
 
 .PHONY: interleave
 interleave: interleave-overlay ## search goroutine interleavings for stale reads: LENGTH=2h FIRST=1

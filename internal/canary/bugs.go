@@ -275,6 +275,8 @@ const (
 	AddsForgetIDs Bug = "adds-forget-ids"
 	// a repeated commit does not find its addition among those that are not written yet
 	AddsQueueUnsearched Bug = "adds-queue-unsearched"
+	// a single-use request does not find the shared lock of another delivery
+	AddsTwice Bug = "adds-twice"
 	// a get reads a counter between the commit timestamps of overlapping additions
 	GetSkipsDrain Bug = "get-skips-drain"
 	// a keep-alive reads the session before recording the deadline
@@ -317,7 +319,7 @@ func Bugs() []Bug {
 		TxnReadsBeforeLocks, TxnCommitsAborted, TxnAbortUnasked, TxnResolvedUnconfirmed,
 		TxnBatchPassesAbort, TxnLostUpdate, TxnAbortsStaged, TxnRecoversPartial, TxnStagedLate,
 		TxnStagedReleased, TxnStagesPieces, TxnResolvesListed, TxnAddsToStale,
-		AddsOutOfOrder, AddsOverflow, AddsForgetIDs, AddsQueueUnsearched, GetSkipsDrain,
+		AddsOutOfOrder, AddsOverflow, AddsForgetIDs, AddsQueueUnsearched, AddsTwice, GetSkipsDrain,
 		SessionReadEarly, SessionNotesKept, SessionUnclaimed,
 	}, slices.Concat(backupBugs(), expiryBugs(), apiBugs(), scanBugs(), ModeBugs(), SiteBugs(),
 		DormancyBugs(), ViewBugs(), ReadBugs(), snapshotBugs())...)

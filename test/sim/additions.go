@@ -20,12 +20,25 @@ const maxDelta = 1 << 44
 
 // deriveAdditions computes the options of a run with additions from its seed.
 func deriveAdditions(seed uint64) Options {
-	switch r := stream(seed, concernAdditions+1<<8); {
-	case chance(r, 0.25):
+	switch p := stream(seed, concernAdditions+1<<8).IntN(100); {
+	case p < 10:
 		return withAdditions(seed, FocusScenes, false)
+	case p < 25:
+		return withSkew(withAdditions(seed, FocusScenes, false))
+	case p < 35:
+		return withSkew(withAdditions(seed, FocusTxns, false))
 	default:
-		return withAdditions(seed, FocusTxns, chance(r, 0.2))
+		return withAdditions(seed, FocusTxns, p < 50)
 	}
+}
+
+// withSkew lets timestamps contradict real time. A commit passes the clock of its leader on to any
+// range with which it shares a node, so the ranges have one replica, and there are few other frames.
+func withSkew(o Options) Options {
+	o.Placement.Replicas, o.Placement.RequestInterval = 1, 0
+	o.FaultInterval, o.Txns.Deaths = 4*o.FaultInterval, o.Txns.Deaths/4
+	o.Backups, o.Gateways, o.Dormancy = false, 0, Dormancy{}
+	return o
 }
 
 func withAdditions(seed uint64, focus Focus, calm bool) Options {
@@ -54,8 +67,8 @@ func withAdditions(seed uint64, focus Focus, calm bool) Options {
 // read must not see the later one alone.
 func scenesWithAdditions() []string {
 	return []string{
-		"B01|G0|A0 P1", "B01|O0|A0 P1", "B01|I0|A0 P1", "B01|R02|A0 P1", "B01|U02|A0 P1",
-		"A01|G0|A02 A0", "A01|O0|A02 A01", "A01|A02 A01 G0|V01", "A01|A01|A01|R01",
+		"B01|G0|A02 P1", "B01|O0|A02 P1", "B01|I0|A02 P1", "B01|R03|A02 P1", "B01|U03|A02 P1",
+		"A01|G0|A02 A03", "A01|O0|A02 A03", "A01|A02 A01 G0|V01", "A01|A01|A01|R01",
 		"A01 L0|A02 G0|A01", "A01|A02|P0 A01|I0", "E0 A01|S A02|S G0",
 	}
 }

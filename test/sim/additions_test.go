@@ -8,10 +8,11 @@ import (
 func scenesWithCounters(seed uint64) Options { return withAdditions(seed, FocusScenes, false) }
 func calmCounters(seed uint64) Options       { return withAdditions(seed, FocusTxns, true) }
 func busyCounters(seed uint64) Options       { return withAdditions(seed, FocusTxns, false) }
+func skewedCounters(seed uint64) Options     { return withSkew(scenesWithCounters(seed)) }
 
 // These runs must pass when no bug is planted. The flag -sim.additions runs more of them.
 func TestAdditionsAcrossRanges(t *testing.T) {
-	for i, options := range []func(uint64) Options{scenesWithCounters, calmCounters, busyCounters} {
+	for i, options := range []func(uint64) Options{skewedCounters, calmCounters, busyCounters} {
 		total := map[string]int{}
 		for _, seed := range scenarioSeeds(1, 10) {
 			t.Run(fmt.Sprint(i, "/", seed), func(t *testing.T) {

@@ -55,6 +55,7 @@ var shortBugs = map[canary.Bug]string{
 	canary.SnapshotUnchecked:        "reads of several keys",
 	canary.ViewSkipsClocks:          "views",
 	canary.HoldBlocksNothing:        "holds",
+	canary.AddsTwice:                "sums",
 	canary.MarkSurvivesLoad:         "marks",
 }
 

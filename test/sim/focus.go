@@ -75,7 +75,7 @@ func (s *Sim) runFocused() {
 		s.holds.on, s.holds.elections = true, s.counters["elections"]
 	} else {
 		s.net.profile = drawn
-		if s.options.Focus == FocusScenes { // more scenes fit into the run
+		if s.options.Focus == FocusScenes || s.options.Additions { // more calls fit into the run
 			s.net.profile.max, s.clientLoss = min(drawn.max, 3*time.Millisecond), s.clientLoss/4
 		}
 		s.nemesis()

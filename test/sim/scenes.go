@@ -90,7 +90,11 @@ func (x *scenes) play(sessions []string, steps func(string) []string, delays boo
 	for i, session := range sessions {
 		clients := x.sim.transactors[i*clientsPerSession:][:clientsPerSession]
 		for j, t := range clients {
-			if t.c.far = 0; delays && chance(x.rand, []float64{0.8, 0.2, 0.2}[j]) {
+			slow := 0.2
+			if j == 0 || i == 0 && x.sim.adding != nil { // the others overtake the first addition
+				slow = 0.8
+			}
+			if t.c.far = 0; delays && chance(x.rand, slow) {
 				t.c.far = x.sim.net.profile.max << (1 + x.rand.IntN(4))
 			}
 		}
