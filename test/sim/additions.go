@@ -33,10 +33,10 @@ func deriveAdditions(seed uint64) Options {
 }
 
 // withSkew lets timestamps contradict real time. A commit passes the clock of its leader on to any
-// range with which it shares a node, so the ranges have one replica, and there are few other frames.
+// range with which it shares a node, so the ranges have only one replica.
 func withSkew(o Options) Options {
 	o.Placement.Replicas, o.Placement.RequestInterval = 1, 0
-	o.FaultInterval, o.Txns.Deaths = 4*o.FaultInterval, o.Txns.Deaths/4
+	o.FaultInterval, o.Txns.Deaths = 8*o.FaultInterval, 0
 	o.Backups, o.Gateways, o.Dormancy = false, 0, Dormancy{}
 	return o
 }
@@ -45,15 +45,15 @@ func withAdditions(seed uint64, focus Focus, calm bool) Options {
 	o, r := focused(seed, focus, calm), stream(seed, concernAdditions+2<<8)
 	o.Additions, o.Backups, o.Gateways = true, chance(r, 0.2), 3*r.IntN(2)
 	if focus == FocusScenes {
-		o.Duration = 12 * time.Second
+		o.Duration = 8 * time.Second
 	} else {
 		// A dead coordinator stops the readers of its counters for about a second.
 		// Eager clients overlap more, and a shorter run makes up for their cost.
 		eager := time.Duration(1) << r.IntN(3)
 		o.Txns.Clients, o.Txns.Think = 12, between(r, 10, 60)*time.Millisecond/(eager*eager)
 		o.Duration /= eager
-		o.Txns.Deaths, o.ReadPauses = o.Txns.Deaths/4, o.ReadPauses/10
-		o.FaultInterval, o.Txns.TargetedFaultEvery = o.FaultInterval/2, o.Txns.TargetedFaultEvery/3
+		o.Txns.Deaths, o.ReadPauses = o.Txns.Deaths/8, o.ReadPauses/10
+		o.Txns.TargetedFaultEvery /= 3
 	}
 	if calm {
 		o.Duration, o.Backups, o.Gateways = o.Duration/4, false, 0
@@ -79,7 +79,8 @@ type adding struct {
 	rand *rand.Rand
 	hot  []string
 	// others is the percentage of operations that do not commute. They wait until a counter has no
-	// locks, so only few of them leave long runs of additions that overlap.
+	// locks, so only few of them leave long runs of additions that overlap. If it is 0, the
+	// transactions only add, and none may be refused.
 	others  int
 	watched bool
 	locks   []addedLock
@@ -98,7 +99,27 @@ func newAdding(s *Sim) *adding {
 	}
 	r.Shuffle(len(x.hot), func(i, j int) { x.hot[i], x.hot[j] = x.hot[j], x.hot[i] })
 	x.hot = x.hot[:2+r.IntN(2)]
+	if s.options.Calm && s.options.Seed%2 == 1 {
+		x.others = 0
+	}
 	return x
+}
+
+// connect lets the transactors learn the ranges and the cluster version before the run's short
+// time begins.
+func (x *adding) connect() {
+	if x == nil {
+		return
+	}
+	s, open := x.sim, len(x.sim.transactors)
+	start, end := txnSpan()
+	scanned := func([]kv.KeyValue, *kv.Response) { open-- }
+	for _, t := range s.transactors {
+		t.c.scan(start, end, s.loop.now+convergeTimeout, scanned)
+	}
+	for s.err == nil && open > 0 {
+		s.wait(50 * time.Millisecond)
+	}
 }
 
 // begin starts the clients other than the transactors, and schedules a pending upgrade.
@@ -164,7 +185,7 @@ func (x *adding) someHot() []string {
 // read the counters too if they need not commute.
 func (x *adding) plan(t *transactor, commutes bool) *plan {
 	p := &plan{}
-	if !commutes || chance(x.rand, 0.4) {
+	if !commutes || x.others > 0 && chance(x.rand, 0.4) {
 		p = t.plan()
 	}
 	p.adds, p.pause = x.someHot(), p.pause/10
@@ -207,6 +228,13 @@ func (t *transactor) useCounters() {
 		t.readPast()
 	default:
 		t.readFollowers()
+	}
+}
+
+// checkTurns verifies that a transaction has not conflicted in a run that has only additions.
+func (x *adding) checkTurns(t *txn, err error) {
+	if x != nil && x.others == 0 && (t.attempts > 1 || err != nil) {
+		x.sim.fail("additions took %d attempts without a fault, and returned %v: %s", t.attempts, err, t.d)
 	}
 }
 

@@ -81,12 +81,17 @@ func (x *adding) countCoverage(ops []*history.Op) {
 	if x == nil {
 		return
 	}
+	committed := map[string][]*history.Op{}
 	for _, o := range ops {
 		x.countIf(o.Overflows, "additions_that_overflow")
 		for _, w := range o.Writes {
 			if w.Delta != 0 && w.Version != 0 {
 				x.sim.count("additions_checked")
 				x.countIf(w.Value != "", "additions_with_a_sum")
+				x.countIf(slices.ContainsFunc(committed[w.Key], func(earlier *history.Op) bool {
+					return earlier.Return < o.Call && earlier.Writes[0].Version > w.Version
+				}), "additions_against_real_time")
+				committed[w.Key] = append(committed[w.Key], o)
 				x.countIf(w.HasTTL, "additions_with_a_ttl")
 				x.countIf(o.Outcome == history.Unknown, "additions_without_an_answer")
 			}

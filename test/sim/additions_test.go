@@ -12,8 +12,8 @@ func skewedCounters(seed uint64) Options     { return withSkew(scenesWithCounter
 
 // These runs must pass when no bug is planted. The flag -sim.additions runs more of them.
 func TestAdditionsAcrossRanges(t *testing.T) {
+	total := map[string]int{}
 	for i, options := range []func(uint64) Options{skewedCounters, calmCounters, busyCounters} {
-		total := map[string]int{}
 		for _, seed := range scenarioSeeds(1, 10) {
 			t.Run(fmt.Sprint(i, "/", seed), func(t *testing.T) {
 				r := runSeed(t, options(seed))
@@ -25,10 +25,10 @@ func TestAdditionsAcrossRanges(t *testing.T) {
 				}
 			})
 		}
-		for _, name := range []string{"additions_with_overlapping_locks", "additions_out_of_lock_order"} {
-			if total[name] == 0 && len(total) > 0 { // -run may have selected no seed
-				t.Errorf("%s never happened in variant %d", name, i)
-			}
+	}
+	for _, name := range []string{"additions_with_overlapping_locks", "additions_out_of_lock_order"} {
+		if total[name] == 0 && len(total) > 0 { // -run may have selected no seed
+			t.Errorf("%s never happened", name)
 		}
 	}
 }

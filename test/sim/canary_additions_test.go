@@ -9,12 +9,12 @@ import (
 )
 
 // AddsQueueUnsearched needs a request that is repeated while one lock outlasts another's commit
-// record. Random runs rarely have that, and a scenario test in package ranges covers it.
+// record, and GetSkipsDrain three overlapping commits under clock skew. Random runs rarely have
+// those, so scenario tests in package ranges cover them.
 func TestPlantedBugsInAdditionsAreCaught(t *testing.T) {
 	for _, bug := range []canary.Bug{
 		canary.AddsOutOfOrder, canary.AddsOverflow, canary.AddsForgetIDs, canary.AddsTwice,
 	} {
 		t.Run(string(bug), func(t *testing.T) { catch(t, bug, busyCounters, scenesWithCounters) })
 	}
-	t.Run(string(canary.GetSkipsDrain), func(t *testing.T) { catch(t, canary.GetSkipsDrain, skewedCounters) })
 }

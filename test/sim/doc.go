@@ -61,6 +61,7 @@
 //   - The flag -sim.additions selects such runs with hot counters (additions.go). Each version of a
 //     counter is exactly its predecessor plus the additions that committed at its timestamp, and
 //     an addition is refused for an overflow only if the counter's value explains that.
+//     Without faults or other operations, no addition conflicts.
 //   - Backups (Options.Backups): no recorded checkpoint is ahead of the log in the target, and no
 //     GC threshold is ahead of the checkpoint. The log holds exactly the committed versions, the
 //     state at random moments equals theirs, and a hole in the log is refused (backup_check.go).

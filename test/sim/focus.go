@@ -65,6 +65,7 @@ func (s *Sim) runFocused() {
 	drawn := s.net.profile
 	s.net.profile = profile{min: 100 * time.Microsecond, max: time.Millisecond}
 	s.spreadKeys()
+	s.adding.connect()
 	if s.options.Calm {
 		s.clientLoss = 0
 		for _, t := range s.transactors {

@@ -71,7 +71,8 @@ func (t *transactor) scan(start, end []byte) {
 			case page.More:
 				to, r.Key = page.ResumeKey, page.ResumeKey
 			}
-			d.reads, d.readAt = append(d.reads, t.listed(&r, page.Rows, from, to)...), page.Timestamp
+			d.reads = append(d.reads, t.listed(&r, page.Rows, from, to)...)
+			d.readAt = page.Timestamp
 			more, r.Timestamp, r.Ahead = page.More && r.Limit == 0, page.Timestamp, page.Ahead
 		}
 		t.readEnded(d, nil)

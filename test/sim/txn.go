@@ -299,6 +299,7 @@ func (x *txn) checkReadOnly(err error) {
 func (x *txn) finish(err error) {
 	t, s := x.t, x.t.s
 	x.checkReadOnly(err)
+	s.adding.checkTurns(x, err)
 	switch {
 	case err == nil && !x.readOnly():
 		s.txnHistory.wrote(x.d, &kv.Response{Timestamp: hlc.Timestamp(x.tx.Version())})

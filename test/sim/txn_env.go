@@ -193,7 +193,11 @@ func (e *txnEnv) Commit(ctx context.Context, m *core.Commit) (kv.Response, error
 	}
 	// A cancellation is a fault. While the commit record or a lock request is in flight, it leaves
 	// the locks to the nodes, which wait longer than a hold lasts before they resolve them.
-	if chance(e.rand, 0.03) && !s.options.Calm {
+	cancellations := 0.03
+	if s.options.Additions { // they would keep the hot counters blocked
+		cancellations = s.options.Txns.Deaths / 2
+	}
+	if chance(e.rand, cancellations) && !s.options.Calm {
 		x.cancelled = true
 		s.loop.after(between(e.rand, 0, 10*time.Millisecond), func() {
 			if !e.c.dead {
