@@ -11,16 +11,24 @@ import (
 const counterReads = 100
 
 // counters compares transactions that add to two counters in different ranges with the same
-// transactions without counters.
+// transactions without counters. With -beside other, it compares the latter with another build
+// instead, whose nodes get this build's load tool.
 func counters(b *bench) {
+	bins, names := [2]string{b.bin, b.bin}, [2]string{"Two counters", "none"}
+	number := [2]string{"--counters=2", "--counters=0"}
+	besideRelease := slices.Contains(b.beside, besideOther)
+	if besideRelease {
+		bins[1], names[1] = b.otherBuild()
+		names[0], number[0] = "Without counters, this build", number[1]
+	}
 	clusters := [2]*apiCluster{
-		b.startAPICluster(b.bin, "two counters"), b.startAPICluster(b.bin, "no counters"),
+		b.startAPICluster(bins[0], names[0]), b.startAPICluster(bins[1], names[1]),
 	}
 	stores := [2]*store{clusters[0].store, clusters[1].store}
 	prepareTogether(stores[:], loadtest.ObjectsWorkload)
 	clients := fmt.Sprint("--clients=", orDefault(b.clients, 64)[0])
-	t := b.table(fmt.Sprintf("With two counters / without. %s in %d ranges, %s; %s, with %s.",
-		b.dataset(), b.ranges, clients, b.periods(), b.interval()),
+	t := b.table(fmt.Sprintf("%s / %s. %s in %d ranges, %s; %s, with %s.",
+		names[0], names[1], b.dataset(), b.ranges, clients, b.periods(), b.interval()),
 		"measured", "client", "beside it", "ops/s", "ratio", "server CPU µs/op", "errors")
 	row := func(load, via, beside string, flags ...string) {
 		c := b.compareInTurns(stores, load, flags...)
@@ -29,7 +37,6 @@ func counters(b *bench) {
 		stores[0].stopSidecars()
 		stores[1].stopSidecars()
 	}
-	number := [2]string{"--counters=2", "--counters=0"}
 	use := func(via string) {
 		for i, c := range clusters {
 			c.use(via)
@@ -40,7 +47,7 @@ func counters(b *bench) {
 		use(via)
 		row(loadtest.ObjectsWorkload, via, "", clients)
 	}
-	if !slices.Contains(b.parts, "reads") {
+	if besideRelease || !slices.Contains(b.parts, "reads") {
 		return
 	}
 	use(viaGo)

@@ -30,8 +30,8 @@ func listing(b *bench) {
 	api := s.addPorts("--api")
 	s.launch()
 	listers := []lister{s.nativeLister(), b.httpLister(api[0])}
-	t := b.table(fmt.Sprintf("Directories / as many keys, with values of %d bytes; %s, with %s.",
-		b.valueSize, b.medians(), b.interval()),
+	t := b.table(fmt.Sprintf("Directories / as many keys, with values of %d bytes; %s of %d listings each, with %s.",
+		b.valueSize, b.repeats(), listingsPerRun, b.interval()),
 		"directories", "keys in each", "client", "ms", "ratio", "requests")
 	for _, records := range slices.Compact([]int{min(10, b.records), b.records}) {
 		rows := min(records, listedRows)

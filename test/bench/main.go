@@ -100,7 +100,7 @@ func (o *options) register(f *flag.FlagSet) {
 	f.Func("nodes", "scale, spread, fairness: ascending `list` of cluster sizes (default 3,6,9; 3,9; 1,3)", numbers(&o.nodes))
 	f.Float64Var(&o.cpu, "cpu", 0.15, "scale: each node's CPU quota in cores")
 	f.IntVar(&o.memory, "memory", 0, "each node's limit in MiB: its cgroup's for overload and memory (default: a quarter of the data), and GOMEMLIMIT for against, encryption, interfaces, postgres, size, steady and soak (0: 30% of the machine's)")
-	f.Func("beside", "large, large-etcd, shapes, steady, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
+	f.Func("beside", "counters, large, large-etcd, shapes, steady, tail: `list` of stores to compare with: small, pebble, etcd, other", func(list string) error {
 		o.beside = split(list)
 		known := []string{besideSmall, besidePebble, besideEtcd, besideOther}
 		for _, name := range o.beside {

@@ -28,16 +28,17 @@ func queueSection(b *bench) {
 	for i := range clients {
 		clients[i] = s.Open()
 	}
-	t := b.table(fmt.Sprintf("%d workers with jobs of %v, which allows %s a second; %s of %v.",
-		workers, jobLength, number(float64(workers)/jobLength.Seconds()), b.medians(), b.duration),
+	t := b.table(fmt.Sprintf("%d workers with jobs of %v, which allows %s a second; %s.",
+		workers, jobLength, number(float64(workers)/jobLength.Seconds()), b.medians()),
 		"backlog", "clients", "jobs/s", "server CPU µs/job", "started twice")
 	layouts := [][]*client.Client{clients[:1], clients}
 	needed := len(layouts) * b.runs * workers * int(b.duration/jobLength+2)
 	for _, backlog := range slices.Compact([]int{needed, max(needed, b.records)}) {
 		prefix := fmt.Appendf(nil, "jobs/%d/", backlog)
 		q := recipes.NewQueue(clients[0], prefix)
+		bodies := slices.Repeat([][]byte{make([]byte, b.valueSize)}, jobBatch)
 		for left := backlog; left > 0; left -= jobBatch {
-			b.must(q.Put(b.ctx, slices.Repeat([][]byte{make([]byte, b.valueSize)}, min(left, jobBatch))...))
+			b.must(q.Put(b.ctx, bodies[:min(left, jobBatch)]...))
 		}
 		s.awaitIdle()
 		results := []series{{}, {}}
