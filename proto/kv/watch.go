@@ -32,6 +32,7 @@ import (
 // to that ID, except those listed with their own in ResumeKey. This makes it cheap for a client to
 // learn that thousands of ranges have not changed, and costs idle ranges nothing. With FlagPing,
 // a node may instead respond with ID 0, which covers no watch and only shows that it is alive.
+// A client that is a node gets a second response if the poll has overtaken one of its watches.
 //
 // With FlagBackup, the span may hold any replicated keys, and the caller must be an administrator.
 //

@@ -70,6 +70,7 @@ type Session struct {
 	watches           map[uint64]*watch
 	order             []*watch // sorted by ID; may include ended watches
 	ready             []*watch // watches with credit that may have changes
+	unconfirmed       []*watch // see repeatsProgress
 	refused           []kv.Response
 	highest           uint64 // highest watch ID received
 	progressRequested bool
@@ -94,6 +95,8 @@ type watch struct {
 	woken  bool          // it may have changes
 	queued bool          // it is in session.ready
 	ended  bool
+	// confirmed is set once Fill has returned a response for it.
+	confirmed bool
 }
 
 // NewSession returns a session without watches. wake must not block.
@@ -392,14 +395,28 @@ func (s *Session) Fill() (list []kv.Response) {
 		s.mu.Lock()
 		x.credit -= out.ChangesBytes()
 		s.backup, s.urgent = s.backup || x.backup, s.urgent || !x.backup || x.credit <= 0
-		x.woken = true
+		x.woken, x.confirmed = true, true
 		x.queue()
 		s.mu.Unlock()
 	}
-	if asked {
-		list = s.progress(list)
+	if asked || s.repeatsProgress() {
+		list = s.progress(list, asked)
 	}
 	return list
+}
+
+// repeatsProgress reports whether the watches that were too new for the last poll have all been
+// confirmed. A node's public API opens a watch only to poll it at once, and that poll overtakes the
+// Raft worker that attaches the watch. Answering it again saves a round trip. A progress response
+// is true whenever it is sent, and each poll causes at most one more.
+func (s *Session) repeatsProgress() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	had := len(s.unconfirmed) > 0
+	for len(s.unconfirmed) > 0 && (s.unconfirmed[0].confirmed || s.unconfirmed[0].ended) {
+		s.unconfirmed[0], s.unconfirmed = nil, s.unconfirmed[1:]
+	}
+	return had && len(s.unconfirmed) == 0
 }
 
 // readsAsLeader reports whether Fill is reading a range that this node still leads.
@@ -442,12 +459,16 @@ func (s *Session) More() bool {
 
 // progress appends a progress response for all watches (see package kv), preceded by the pending
 // errors for the watches that it covers.
-func (s *Session) progress(list []kv.Response) []kv.Response {
+func (s *Session) progress(list []kv.Response, asked bool) []kv.Response {
 	s.mu.Lock()
 	list, s.refused = append(list, s.refused...), nil
 	resp := kv.Response{ID: s.highest, Found: true}
 	sources, ids := make([]*ranges.Watch, 0, len(s.watches)), make([]uint64, 0, len(s.watches))
+	s.unconfirmed = nil
 	for _, x := range s.order {
+		if asked && s.node && !x.confirmed && !x.ended {
+			s.unconfirmed = append(s.unconfirmed, x)
+		}
 		switch {
 		case x.ended:
 		case x.source == nil:

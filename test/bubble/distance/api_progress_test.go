@@ -7,11 +7,11 @@ import (
 
 var _ = register("watches",
 	operation{
-		name: "API: Progress of N ranges, up to a version", n: 5, regions: 2, client: 1,
+		name: "API: Progress of N ranges, up to a version", n: 5, regions: 1, client: 1,
 		prepare: func(c *cluster, n int) func() { return c.apiProgress(n, false) },
 	},
 	operation{
-		name: "API: Progress of N ranges, up to the present", n: 5, regions: 3, client: 1,
+		name: "API: Progress of N ranges, up to the present", n: 5, regions: 2, client: 1,
 		prepare: func(c *cluster, n int) func() { return c.apiProgress(n, true) },
 	},
 )
