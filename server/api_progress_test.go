@@ -16,7 +16,8 @@ func TestAPIProgressReportsTheLastChange(t *testing.T) {
 	watches, span := apipb.NewWatchKVClient(c.conn), prefixOf("k")
 	progress := func(after, until, atLeast, lastChange uint64) uint64 {
 		t.Helper()
-		got, err := watches.Progress(t.Context(), &apipb.ProgressRequest{Span: span, After: after, Until: until})
+		request := &apipb.ProgressRequest{Span: span, After: after, Until: until}
+		got, err := watches.Progress(t.Context(), request)
 		if err != nil || got.Version < atLeast || got.LastChange != lastChange {
 			t.Fatalf("got %v, %v; want version %d or later, and last change %d", got, err, atLeast, lastChange)
 		}

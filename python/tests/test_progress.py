@@ -21,8 +21,10 @@ def test_a_watch_reaches_a_version_without_its_stream(
         assert batch is not None
         assert (batch.events, batch.position) == ([], watch.position)
         assert batch.version == watch.version >= elsewhere
-        watch.request_progress(elsewhere)
+        with pytest.raises(Unavailable):  # the loop has not come back from the batch
+            watch.wait_for_progress(elsewhere, timeout=0.01)
         assert watch.next(timeout=0) is None
+        assert watch.wait_for_progress(elsewhere, timeout=0) == elsewhere
         assert len(requests) == 1
 
 
