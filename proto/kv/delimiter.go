@@ -75,7 +75,8 @@ func (d *Delimiter) size() int { return bytesLen(d.Bytes) + uvarintLen(uint64(d.
 
 func (d *Delimiter) appendTo(dst []byte) []byte {
 	dst = binary.AppendUvarint(appendBytes(dst, d.Bytes), uint64(d.Offset))
-	return append(dst, byte(when(d.AnyByte, delimiterAnyByte)|when(d.WithLocks, delimiterWithLocks)))
+	flags := when(d.AnyByte, delimiterAnyByte) | when(d.WithLocks, delimiterWithLocks)
+	return append(dst, byte(flags))
 }
 
 func (d *decoder) delimiter() *Delimiter {

@@ -43,6 +43,13 @@ func (m *model) scan(o ScanOptions) (rows []kv.KeyValue) {
 	if o.Reverse {
 		slices.Reverse(rows)
 	}
+	for i := 0; i < len(rows); i++ {
+		if prefix := o.Delimiter.CommonPrefix(rows[i].Key); prefix != nil {
+			rows[i].Value = nil
+			rest := slices.DeleteFunc(rows[i+1:], func(r kv.KeyValue) bool { return bytes.HasPrefix(r.Key, prefix) })
+			rows = rows[:i+1+len(rest)]
+		}
+	}
 	return rows
 }
 
@@ -141,6 +148,9 @@ func compareReads(
 			t.Fatalf("get %q at %d: %+v %v, want %+v %v", k, ts, v, found, want, wantFound)
 		}
 	}
+	compareScan(t, it, m, o)
+	delimiter := []string{"\x00", "\x00\x00", "\xff", "a", "0", "1"}[r.IntN(6)]
+	o.Delimiter = &kv.Delimiter{Bytes: []byte(delimiter), Offset: r.Uint32N(2)}
 	compareScan(t, it, m, o)
 	compareProbe(t, r, it, m, threshold, now)
 }

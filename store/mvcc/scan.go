@@ -148,7 +148,11 @@ func (it *Iterator) scanForward(p *page) error {
 			p.resume = bytes.Clone(e.key)
 			return nil
 		case prefix != nil:
-			it.jump(kv.PrefixEnd(prefix))
+			past := kv.PrefixEnd(prefix)
+			if past == nil {
+				return nil
+			}
+			it.jump(past)
 		default:
 			it.next(e.key, deleted)
 		}
@@ -207,7 +211,8 @@ func (it *Iterator) scanReverse(p *page) error {
 		if prefix != nil {
 			it.saved = it.saved[:len(prefix)]
 		}
-		if a.left && a.state == pebble.IterExhausted || bytes.Compare(it.saved, it.walk.start) <= 0 {
+		exhausted := a.left && a.state == pebble.IterExhausted
+		if exhausted || bytes.Compare(it.saved, it.walk.start) <= 0 {
 			return nil
 		}
 		if p.enough() {
