@@ -26,7 +26,6 @@ type retryState struct {
 	unlocked  []kv.Op    // those of them that needed no locks
 	reads     []kv.Check // the spans that it read, and the keys that it only read
 	blocked   [][]byte   // its contended keys that it wrote blindly
-	stuck     [][]byte   // those of them that blocked the attempt before it too
 	shared    bool       // see core.Commit.Shared
 	conflicts int
 	timeouts  int           // commits that were aborted without a conflict
@@ -37,7 +36,8 @@ type retryState struct {
 	reserved  [][]byte // one key from each range in which it holds a reservation
 	waitedFor string   // why a reservation was still pending when the context ended
 
-	age hlc.Timestamp // see core.Commit.Age
+	age      hlc.Timestamp  // see core.Commit.Age
+	refusals map[string]int // how many attempts in a row each key in blocked has failed
 
 	readOnly bool       // the last attempt wrote nothing
 	checked  []kv.Check // what its snapshots have been checked for; see findSnapshot
@@ -63,6 +63,11 @@ const (
 	// maxOverruns limits both the consecutive attempts that run longer than their reservation and
 	// the total attempts whose snapshot is garbage collected.
 	maxOverruns = 3
+	// maxSharedRetries is how often an addition queues in shared mode before it concludes that it
+	// needs an exclusive lock. A counter that expires refuses all of its additions at least twice:
+	// while it has the old locks, and while the first of them sets the new expiry. If they then
+	// reserved it exclusively, they would take turns.
+	maxSharedRetries = 4
 )
 
 // wantsAll reports whether the transaction should reserve every key and span that it reads or
@@ -182,10 +187,13 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 	s.ran, s.writes, s.unlocked, s.reads = ran, t.Writes, t.Unlocked, t.Reads
 	s.footprint, s.readOnly = t.Footprint(), len(t.Writes) == 0 && !s.remote
 	t.Contended = slices.DeleteFunc(t.Contended, kv.IsRequestRecord) // see Footprint
-	blocked := slices.DeleteFunc(slices.Clone(t.Contended),
+	s.blocked = slices.DeleteFunc(slices.Clone(t.Contended),
 		func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) })
-	s.stuck = slices.DeleteFunc(s.blocked, func(key []byte) bool { return !hasKey(blocked, key) })
-	s.blocked, s.shared = blocked, t.Shared
+	refusals := make(map[string]int, len(s.blocked))
+	for _, key := range s.blocked {
+		refusals[string(key)] = s.refusals[string(key)] + 1
+	}
+	s.refusals, s.shared = refusals, t.Shared
 	if len(t.Contended) == 0 {
 		return
 	}
@@ -256,10 +264,6 @@ func (s *retryState) confirmRefusal(
 	}
 	t.Contended = reads.Contended
 	return r, cause
-}
-
-func hasKey(keys [][]byte, key []byte) bool {
-	return slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) })
 }
 
 // findOp searches sorted writes for a key.
@@ -341,8 +345,7 @@ func (s *retryState) modes(checks []kv.Check) []byte {
 		case len(c.End) == 0 && bytes.Equal(c.Key, head): // exclusive
 		case len(c.End) == 0 && s.shared && writesBlindly(s.writes, s.reads, c.Key) &&
 			s.writes[at].Add:
-			// An addition that a shared reservation has not helped needs an exclusive lock.
-			if !hasKey(s.stuck, c.Key) {
+			if s.refusals[string(c.Key)] <= maxSharedRetries {
 				modes[i] = kv.ReserveAdd
 			}
 		case len(c.End) == 0 && writesBlindly(s.unlocked, s.reads, c.Key):
