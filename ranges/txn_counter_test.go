@@ -449,3 +449,28 @@ func TestAWaitingHoldAlsoWaitsForAnOlderAddition(t *testing.T) {
 	c.end(older, locked.Timestamp)
 	wantCode(t, hold.resp, kv.CodeOK)
 }
+
+func TestAHoldOutlastsSlowAdditionsForALimitedTime(t *testing.T) {
+	t.Parallel()
+	c := newTally(t)
+	pass := func(d time.Duration) {
+		c.wall += d.Milliseconds()
+		c.node().table.CheckTransactions()
+		c.runUntilIdle()
+	}
+	slow := c.lock(1)
+	hold := c.node().run(holdRequest("x", 1, slow.locked))
+	pass(3 * briefTimeout)
+	c.end(slow, slow.locked)
+	wantCode(t, hold.resp, kv.CodeOK)
+	pass(3 * briefTimeout) // for the reader's other ranges
+	wantCode(t, c.node().do(c.adder(1).lockRequest()), kv.CodeLocked)
+	pass(2 * briefTimeout)
+	stalled := c.lock(1)
+
+	pass(briefCooldown + briefTimeout)
+	hold = c.node().run(holdRequest("x", 2, stalled.locked))
+	pass(2 * (maxBriefTrip + briefTimeout))
+	wantCode(t, hold.resp, kv.CodeLocked)
+	c.lock(1)
+}

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"strings"
 	"time"
@@ -66,6 +67,7 @@ func (v *reservation) hold(s *state) {
 	v.pauses = make([]latch.Pause, 0, max(len(v.req.Checks), 1))
 	v.eachCheck(s.desc, func(_ int, c kv.Check) {
 		v.pauses = append(v.pauses, latch.Pause{Span: spanOf(c), Ticket: v.req.Ticket})
+		v.metShared = v.metShared || r.latches.SharedIn(spanOf(c))
 	})
 	oldest := min(max(honestHolds*r.briefTimeout(), maxHoldAge), maxDistantHoldAge)
 	age := max(v.req.Age, hlc.New(max(v.age.Wall()-oldest.Milliseconds(), 0), 0))
@@ -82,6 +84,16 @@ func (v *reservation) hold(s *state) {
 }
 
 func spanOf(c kv.Check) latch.Span { return latch.Span{Start: string(c.Key), End: string(c.End)} }
+
+// extension returns how long a hold may outlast briefTimeout. A hot counter always has a lock that
+// has only just been taken, so a hold that could not wait for a whole commit would never succeed.
+// The reader's other ranges may release the same transactions' locks as much later again.
+func (v *reservation) extension(now time.Duration) time.Duration {
+	if !v.metShared {
+		return 0
+	}
+	return 2 * min(cmp.Or(v.since, now)-v.arrived, maxBriefTrip)
+}
 
 // awaitsJoined makes a hold wait for the locks that have passed it while it waited.
 func (v *reservation) awaitsJoined() bool {

@@ -40,6 +40,7 @@ type reservation struct {
 	waits      int           // holds not yet granted
 	since      time.Duration // when the last hold was granted
 	arrived    time.Duration // when the request arrived
+	metShared  bool          // a hold that found shared locks; see extension
 	rest       []byte        // the range's end key, if the request extends beyond it
 }
 
@@ -310,7 +311,7 @@ func (r *Replica) expireReservations(now time.Duration) {
 const (
 	// briefTimeout counts from the request's arrival, because writers also queue behind a
 	// reservation that is still waiting. However many brief reservations there are, a writer waits
-	// at most this long plus the interval of Table.CheckTransactions.
+	// at most this long plus the interval of Table.CheckTransactions, and a hold's extension.
 	briefTimeout = 100 * time.Millisecond
 	// briefTrips extends it by round trips between nodes: one for the writes in flight, one for the
 	// response and the release, two for the verification, and one for a range that grants later.
@@ -346,7 +347,7 @@ func (r *Replica) briefTimeout() time.Duration {
 func (r *Replica) expireBrief(now time.Duration) {
 	timeout := r.briefTimeout()
 	for _, v := range r.txns.reserved {
-		if !v.brief() || v.ended() || now-v.arrived <= timeout {
+		if !v.brief() || v.ended() || now-v.arrived <= timeout+v.extension(now) {
 			continue
 		}
 		// After a split, the release may have gone to the other half.

@@ -72,6 +72,14 @@ func (l *Latches) eachSharer(key string, visit func(*Hold)) {
 	}
 }
 
+// SharedIn reports whether a lock with shared keys overlaps s.
+func (l *Latches) SharedIn(s Span) (shared bool) {
+	if l.sharing > 0 {
+		l.writes.over(s, func(o *Hold) { shared = shared || o.SharesAny() })
+	}
+	return shared
+}
+
 // Unshare makes a granted lock exclusive on a key, unless another lock shares it.
 func (l *Latches) Unshare(h *Hold, key string) (ok bool) {
 	if l.Sharers(key).Count > 1 {
