@@ -83,6 +83,42 @@ func TestIdleClientsSeeAnAdvance(t *testing.T) {
 	})
 }
 
+// The client chooses the timestamps of these reads by itself.
+func TestTheFirstReadAfterAnAdvanceSeesNoExpiredKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s, ctx := startFake(t, 3), t.Context()
+		s.Split("m")
+		s.Transfer("m", 2)
+		c, a, z := s.open(t), []byte("a"), []byte("z")
+		for name, found := range map[string]func() bool{
+			"GetAll in a transaction": func() (found bool) {
+				_ = c.Txn(ctx, func(tx *client.Tx) error {
+					found = found || must[[]client.Result](t)(tx.GetAll(a, z))[1].Version != 0
+					return nil
+				})
+				return found
+			},
+			"a stale read": func() bool {
+				_, err := c.Get(ctx, z, client.Stale(5*time.Millisecond))
+				return !errors.Is(err, client.ErrNotFound)
+			},
+		} {
+			for _, key := range [][]byte{a, z} {
+				must[client.Version](t)(c.PutWith(ctx, key, nil, client.TTL(time.Minute)))
+			}
+			time.Sleep(10 * time.Millisecond)
+			began := time.Now()
+			if s.Advance(time.Hour); time.Since(began) != 0 {
+				t.Error("Advance has waited for a timer")
+			}
+			if found() {
+				t.Errorf("%s finds the key", name)
+			}
+		}
+	})
+}
+
 func TestExpirePositionsEndsAWatch(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t, 3)

@@ -59,7 +59,7 @@ func (p *peer) runBypass(queue <-chan kv.Request) {
 		var in inbox
 		for {
 			f, err := in.next(s)
-			if err != nil || f.Kind == kv.FrameLeaving {
+			if err != nil || f.Kind == kv.FrameLeaving || f.Kind == kv.FrameRequests {
 				return
 			}
 			c.received(p.id, &kv.Frame{Stamp: f.Stamp})

@@ -48,13 +48,18 @@ func (n *node) descriptor() *metapb.NodeDescriptor {
 type stream struct {
 	grpc.ServerStream
 	node *node
-	mu   sync.Mutex // guards SendMsg
 	over chan struct{}
+	// greeted is closed after the handshake of a batch stream.
+	greeted chan struct{}
+
+	mu          sync.Mutex      // guards SendMsg and the following
+	unconfirmed []chan struct{} // see announceTime
 }
 
 // serve performs the handshake on a new stream, and then serves its requests.
 func (n *node) serve(s grpc.ServerStream) error {
 	st := &stream{ServerStream: s, node: n, over: make(chan struct{})}
+	st.greeted = make(chan struct{})
 	defer close(st.over)
 	n.server.mu.Lock()
 	n.streams[st] = true
@@ -71,6 +76,7 @@ func (n *node) serve(s grpc.ServerStream) error {
 	if err := st.handshake(); err != nil {
 		return err
 	}
+	close(st.greeted)
 	return st.serve()
 }
 
@@ -111,6 +117,10 @@ func (st *stream) serve() error {
 		st.node.observe(f.Stamp)
 		answers := &kv.Frame{Kind: kv.FrameResponses}
 		for i := range f.Requests {
+			if f.Requests[i].ID == 0 {
+				st.confirmTime()
+				continue
+			}
 			r, err := st.node.respond(&f.Requests[i])
 			if err != nil {
 				return err
