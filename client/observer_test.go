@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
 	"github.com/flotilla-kv/flotilla/proto/kv"
@@ -156,6 +158,27 @@ func TestAnElectionCountsOnceForAllKeysOfABatch(t *testing.T) {
 		c.Batch(t.Context(), ops)
 		if r := seen.last(); r.Size != 50 || r.Outcome != client.OutcomeNotFound || r.Duration == 0 ||
 			r.Waits.Leader != r.Duration || r.Waits.Backoff != 0 {
+			t.Errorf("%+v", r)
+		}
+	})
+}
+
+func TestASlowRangeLookupIsAWait(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f, seen := startFake(t, 3), new(recorder)
+		slow := grpc.WithChainUnaryInterceptor(func(
+			ctx context.Context, method string, request, reply any, conn *grpc.ClientConn,
+			invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+		) error {
+			if strings.HasSuffix(method, "/Lookup") {
+				time.Sleep(100 * time.Millisecond)
+			}
+			return invoke(ctx, method, request, reply, conn, opts...)
+		})
+		c := open(t, f.Server, f.dialer(), client.WithDialOptions(slow), client.WithObserver(seen))
+		must[client.Version](t)(c.Put(t.Context(), []byte("k"), nil))
+		if r := seen.last(); r.Duration == 0 || r.Waits != (client.Waits{Lookup: r.Duration}) {
 			t.Errorf("%+v", r)
 		}
 	})

@@ -8,6 +8,7 @@ import (
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/internal/friend"
 	"github.com/flotilla-kv/flotilla/proto/kv"
+	"github.com/flotilla-kv/flotilla/server"
 )
 
 type lastReport struct{ client.Report }
@@ -39,6 +40,23 @@ func TestAnObserverLearnsThatAWriteWaitedForItsKey(t *testing.T) {
 		w.check(err)
 		if last.Waits != (client.Waits{}) || last.ContendedKey != nil {
 			t.Errorf("a free key: %+v", last.Report)
+		}
+	})
+}
+
+func TestAnObserverLearnsThatACallWaitedForTheRateLimit(t *testing.T) {
+	Run(t, func(t *testing.T, w *World) {
+		ctx, last := t.Context(), new(lastReport)
+		site := w.SecureSite("a", 1, func(cfg *server.Config) { cfg.UserRate = 10 })
+		options := append(site.Credentials(), w.Clients.Dialer(), client.WithObserver(last))
+		c, err := client.Open(ctx, endpoints(site.IPs()), options...)
+		w.check(err)
+		defer c.Close()
+		for i := 0; i < 100 && last.Attempts < 2; i++ {
+			w.check(onlyError(c.Put(ctx, []byte("k"), nil)))
+		}
+		if waited := last.Waits.Admission; waited == 0 || last.Waits != (client.Waits{Admission: waited}) {
+			t.Errorf("%+v", last.Report)
 		}
 	})
 }
