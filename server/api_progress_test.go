@@ -19,7 +19,8 @@ func TestAPIProgressReportsTheLastChange(t *testing.T) {
 		request := &apipb.ProgressRequest{Span: span, After: after, Until: until}
 		got, err := watches.Progress(t.Context(), request)
 		if err != nil || got.Version < atLeast || got.LastChange != lastChange {
-			t.Fatalf("got %v, %v; want version %d or later, and last change %d", got, err, atLeast, lastChange)
+			t.Fatalf("got %v, %v; want version %d or later, and last change %d",
+				got, err, atLeast, lastChange)
 		}
 		return got.Version
 	}
