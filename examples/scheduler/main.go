@@ -61,7 +61,7 @@ func start(ctx context.Context) error {
 	flag.IntVar(&p.times, "times", 10, "number of times each of the three tasks runs")
 	flag.DurationVar(&p.every, "every", 300*time.Millisecond, "interval between runs of a task")
 	flag.DurationVar(&p.work, "work", 50*time.Millisecond, "how long a run takes")
-	flag.DurationVar(&p.timeout, "timeout", time.Second, "how long a run waits for an unresponsive scheduler")
+	flag.DurationVar(&p.timeout, "ttl", time.Second, "how long a run waits for an unresponsive scheduler")
 	flag.Parse()
 	if p.schedulers < 1 || p.times < 1 || p.kills < 0 || p.every <= 0 {
 		return errors.New("-schedulers, -times and -every must be positive, and -kills must not be negative")
