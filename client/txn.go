@@ -127,6 +127,7 @@ func (tx *Tx) commit(result error, retry *retryState) (again bool, err error) {
 	if t == nil {
 		return false, tx.err
 	}
+	retry.movesOn = tx.movesOn
 	t, r, cause := retry.commit(ctx, t, function)
 	if tx.dropOptional(&r) {
 		t, r, cause = retry.commit(ctx, tx.end(nil), function)
@@ -184,6 +185,7 @@ type Tx struct {
 	reserved bool // the attempt holds reservations, so others may be waiting for it
 	borrows  bool // the values that are put never change, so they need no copy
 	readOnly bool // see ReadOnly
+	movesOn  bool // see MovesOn
 	view     bool // the runner's env collects the clocks before the first read
 
 	observed *observation // the transaction's, if the calls of this Tx are reported

@@ -43,6 +43,7 @@ type retryState struct {
 	checked  []kv.Check // what its snapshots have been checked for; see findSnapshot
 	snapshot snapshot   // for the next attempt
 	certify  bool       // see Tx.view
+	movesOn  bool       // see MovesOn
 
 	remote   bool // another process makes the reads
 	request  kv.SingleUse
@@ -69,6 +70,14 @@ const (
 	// reserved it exclusively, they would take turns.
 	maxSharedRetries = 4
 )
+
+// MovesOn declares that a retry of the transaction will choose other keys, as a worker does that
+// has lost a job. To queue for the lost keys would delay it and their winner in vain, so it only
+// backs off. If it keeps conflicting, it queues after all, which ensures progress.
+func (internalFuncs) MovesOn(tx *Tx) { tx.movesOn = true }
+
+// queues reports whether the transaction reserves keys before it retries.
+func (s *retryState) queues() bool { return !s.movesOn || s.conflicts > conflictsAtOneKey }
 
 // wantsAll reports whether the transaction should reserve every key and span that it reads or
 // writes.
@@ -111,6 +120,9 @@ func (s *retryState) queueHead() []byte {
 // choices returns what to reserve for the next attempt. Each entry is the fallback if the one
 // before is refused, for example because the user may only read some of its keys.
 func (s *retryState) choices() (choices [][]kv.Check) {
+	if !s.queues() {
+		return nil
+	}
 	if s.wantsAll() {
 		choices = append(choices, s.footprint)
 	}
@@ -229,7 +241,7 @@ func (s *retryState) commit(
 			if cause = s.c.backoff(ctx, tries); cause != nil {
 				return t, kv.Response{Code: kv.CodeUnavailable, Message: r.Message}, cause
 			}
-		case r.Code != kv.CodeLocked || len(t.Contended) == 0 ||
+		case r.Code != kv.CodeLocked || len(t.Contended) == 0 || !s.queues() ||
 			slices.ContainsFunc(t.Contended, wasRead):
 			return t, r, cause
 		default:

@@ -4,12 +4,12 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"strconv"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/client"
+	"github.com/flotilla-kv/flotilla/internal/friend"
 )
 
 // The defaults of [ClaimOptions].
@@ -57,9 +57,9 @@ func checkTimeout(verb string, d time.Duration) error {
 // again. So it is if the error is [client.ErrUnknownOutcome]. Most programs should use
 // [Queue.Work], which does all this.
 //
-// A single consumer receives items in order. Several receive them roughly in order, so that they
-// need not take turns. Jobs that were delayed or have returned come in the order of their due
-// times, and alternate with the items.
+// Consumers receive items in order until their claims conflict, and then roughly in order, so that
+// they need not take turns. For strict order, use [Queue.TakeIn]. Jobs that were delayed or have
+// returned come in the order of their due times, and alternate with the items.
 //
 // A claim is a write, so it fails with [client.ErrReadOnly] while the prefix or a disk is full.
 // [Queue.TakeIn] still works then.
@@ -116,26 +116,11 @@ func (q *Queue) claim(
 	if o, err = o.withDefaults(); err != nil {
 		return nil, idle, err
 	}
-	for {
-		jobs, idle, err = q.tryClaim(ctx, n, o)
-		if !errors.Is(err, errTaken) {
-			return jobs, idle, err
-		}
-		q.noteClaim(true)
-	}
-}
-
-// errTaken ends a claim's transaction after a conflict. Its retry would choose other jobs, but hold
-// a reservation on those that it has lost, so that all their losers would commit one at a time.
-var errTaken = errors.New("another consumer has taken the job")
-
-func (q *Queue) tryClaim(
-	ctx context.Context, n int, o ClaimOptions,
-) (jobs []*Job, idle idleQueue, err error) {
 	tried := false
 	err = q.c.Txn(ctx, func(tx *client.Tx) (err error) {
-		if tried {
-			return errTaken
+		friend.Static[client.Client]().MovesOn(tx)
+		if jobs = nil; tried {
+			q.noteClaim(true)
 		}
 		began := localTime()
 		var found []storedJob
@@ -197,10 +182,13 @@ func (q *Queue) choose(tx *client.Tx, n int) (jobs []storedJob, tried bool, _ er
 	if forItems == 0 {
 		return jobs, true, nil
 	}
-	if err := q.raiseFloor(tx, floor, items[0].id); err != nil {
-		return nil, true, err
+	run := randomRun(items, forItems)
+	if run[0].id == items[0].id { // otherwise all concurrent claims would conflict on the floor
+		if err := q.raiseFloor(tx, floor, run[0].id); err != nil {
+			return nil, true, err
+		}
 	}
-	items, err = q.readItems(tx, randomRun(items, forItems))
+	items, err = q.readItems(tx, run)
 	for _, j := range items {
 		tx.Delete(q.item(j.id))
 		tx.Put(numberKey(q.bodies, j.id), j.body)

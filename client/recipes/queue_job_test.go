@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -419,6 +420,36 @@ func TestAClaimReadsNoMoreRowsOfALongQueue(t *testing.T) {
 		}
 		if costs[0] != costs[1] {
 			q.Errorf("the requests and rows of a claim are %v", costs)
+		}
+	})
+}
+
+// The loser's commit is dropped until another claim has taken its job.
+func TestAClaimThatLosesItsJobDoesNotQueueForIt(t *testing.T) {
+	runJobTest(t, func(q *jobTest) {
+		q.put("first", "second")
+		var reservations atomic.Int32
+		var winner sync.WaitGroup
+		lost := false
+		q.s.Fates(func(_ int, r *kv.Request) clienttest.Fate {
+			if r.Verb == kv.VerbReserve {
+				reservations.Add(1)
+			}
+			if !commits(r) || lost {
+				return clienttest.Serve
+			}
+			lost = true
+			winner.Go(func() {
+				if _, err := q.other().TryClaim(q.ctx, threeAttempts); err != nil {
+					q.Error(err)
+				}
+			})
+			return clienttest.Ignore
+		})
+		q.claim("second", 1)
+		winner.Wait()
+		if n := reservations.Load(); n > 0 {
+			q.Errorf("the loser sent %d requests for reservations", n)
 		}
 	})
 }
