@@ -25,6 +25,7 @@ type expiryIndex struct {
 	next     int64          // a lower bound on all expiries, or 0 if there are none
 	cursor   []byte         // where the next sweep starts, so that each segment gets its turn
 	sweeping bool
+	taken    []kv.Check // the segments of the last sweep, which have no bounds until it ends
 }
 
 func newExpiryIndex(s *state, now int64) *expiryIndex {
@@ -39,6 +40,14 @@ func (x *expiryIndex) find(key []byte) int {
 	return sort.Search(len(x.segments)-1, func(i int) bool {
 		return bytes.Compare(x.segments[i+1].Start, key) > 0
 	})
+}
+
+// endOf returns the end of the segment at a position.
+func (x *expiryIndex) endOf(i int) []byte {
+	if i+1 < len(x.segments) {
+		return x.segments[i+1].Start
+	}
+	return x.end
 }
 
 // add records the expiry of a key.
@@ -58,17 +67,16 @@ type dueSegment struct {
 // take returns up to limit segments that are due, in key order. It clears their bounds, which then
 // collect the writes that the sweep's read may miss.
 func (x *expiryIndex) take(now int64, limit int) (taken []dueSegment) {
+	x.taken = nil
 	for _, from := range [...]int{x.find(x.cursor), 0} {
 		for i := from; i < len(x.segments) && len(taken) < limit; i++ {
 			s := &x.segments[i]
 			if s.Due == 0 || s.Due > now {
 				continue
 			}
-			d := dueSegment{Segment: *s, position: i, end: x.end}
-			if i+1 < len(x.segments) {
-				d.end = x.segments[i+1].Start
-			}
+			d := dueSegment{Segment: *s, position: i, end: x.endOf(i)}
 			taken, s.Due = append(taken, d), 0
+			x.taken = append(x.taken, kv.Check{Key: d.Start, End: d.end})
 		}
 		if len(taken) > 0 {
 			break

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"math/bits"
+	"sort"
 	"sync/atomic"
 	"time"
 
@@ -60,6 +61,7 @@ const (
 	keyRecordBytes  = 240 // without the key
 	resultBytes     = 112
 	writerBytes     = 32
+	loggedBytes     = 24 // without the key
 )
 
 // keyBytes returns the approximate size of a key's record.
@@ -82,6 +84,13 @@ type generation struct {
 	index    ids.Index       // highest index at which one of its writes was applied
 	bytes    int64           // its part of recentWrites.nodeBytes
 	expected int             // number of keys that it was sized for
+	log      []loggedWrite   // only appended to, so other goroutines can read a part of it
+}
+
+// loggedWrite is a recorded write, which may since have been rolled back.
+type loggedWrite struct {
+	key  string
+	upto hlc.Timestamp // the generation's newest timestamp after this write
 }
 
 // newGeneration returns a generation sized like the previous one, which may be nil.
@@ -93,7 +102,7 @@ func newGeneration(before *generation) *generation {
 	}
 	return &generation{
 		keys: make(map[string]*keyRecord, keys), results: make(map[writeID]*writeResult, idents),
-		expected: keys,
+		expected: keys, log: make([]loggedWrite, 0, keys),
 	}
 }
 
@@ -165,6 +174,17 @@ func (m *recentWrites) newest(k string) (mvcc.Newest, bool) {
 	return mvcc.Newest{}, false
 }
 
+// loggedAfter returns all writes above ts, and perhaps others. REQUIRES: ts >= memFloor.
+func (m *recentWrites) loggedAfter(ts hlc.Timestamp) (logs [2][]loggedWrite) {
+	for i, g := range [...]*generation{m.young, m.old} {
+		if g != nil {
+			first := sort.Search(len(g.log), func(j int) bool { return g.log[j].upto > ts })
+			logs[i] = g.log[first:]
+		}
+	}
+	return logs
+}
+
 func (m *recentWrites) key(k string) *keyRecord {
 	for _, g := range [...]*generation{m.young, m.old} {
 		if g != nil {
@@ -224,6 +244,8 @@ func (m *recentWrites) record(k string, newest mvcc.Newest, id writeID, rec *wri
 	before := len(g.keys)
 	if g.keys[k] = r; len(g.keys) > before {
 		size += keyBytes(k)
+	} else {
+		size += int64(len(k)) // the log keeps this copy too
 	}
 	m.filter.add(k, max(len(g.keys), g.expected))
 	u.record = r
@@ -231,6 +253,7 @@ func (m *recentWrites) record(k string, newest mvcc.Newest, id writeID, rec *wri
 	r.inFlight++
 	g.inFlight++
 	g.newest = max(g.newest, newest.Timestamp)
+	g.log, size = append(g.log, loggedWrite{k, g.newest}), size+loggedBytes
 	if id.client != 0 && rec != nil {
 		u.id, u.result = id, rec
 		if m.old != nil {
@@ -348,6 +371,7 @@ func (m *recentWrites) onlyInFlight(g *generation) *generation {
 	m.release(g)
 	all, size := *g, int64(generationBytes)
 	g.keys, g.results = make(map[string]*keyRecord), make(map[writeID]*writeResult)
+	g.log = nil // the floor rises to the clock, which no recorded write is above
 	for k, r := range all.keys {
 		if r.inFlight > 0 {
 			g.keys[k] = r
