@@ -46,7 +46,8 @@ func (m *model) scan(o ScanOptions) (rows []kv.KeyValue) {
 	for i := 0; i < len(rows); i++ {
 		if prefix := o.Delimiter.CommonPrefix(rows[i].Key); prefix != nil {
 			rows[i].Value = nil
-			rest := slices.DeleteFunc(rows[i+1:], func(r kv.KeyValue) bool { return bytes.HasPrefix(r.Key, prefix) })
+			rest := slices.DeleteFunc(rows[i+1:],
+				func(r kv.KeyValue) bool { return bytes.HasPrefix(r.Key, prefix) })
 			rows = rows[:i+1+len(rest)]
 		}
 	}
