@@ -7,6 +7,7 @@ import (
 	"github.com/flotilla-kv/flotilla/internal/canary"
 	"github.com/flotilla-kv/flotilla/internal/hlc"
 	"github.com/flotilla-kv/flotilla/internal/ids"
+	"github.com/flotilla-kv/flotilla/internal/invariant"
 	"github.com/flotilla-kv/flotilla/internal/reqtrace"
 	"github.com/flotilla-kv/flotilla/multiraft"
 	"github.com/flotilla-kv/flotilla/ranges/logentry"
@@ -265,9 +266,16 @@ func (r *Replica) deliver(sequence uint64, v proposalOutcome, index ids.Index) {
 // forgetRejected finishes a proposal that did not take effect although this replica is still the
 // leader. Other writes may have been evaluated on top of it by now, so recentWrites is invalidated
 // rather than rolled back.
+//
+// Shared counters could not be repaired, because later entries hold sums that include this one's.
+// But no write is rejected while the range has any: Raft keeps every entry of a leader's own term,
+// and state.accepts rejects such a write only after a split, merge or freeze. Each of those latches
+// the whole range until it is applied, so it follows all locks and precedes all later evaluation.
 func (r *Replica) forgetRejected(p *proposal, index ids.Index) {
+	if len(p.writes) > 0 && len(r.txns.counters.byKey) > 0 {
+		invariant.Failf("%v: a write was rejected at index %d, while the range has shared locks", r.id, index)
+	}
 	r.pending.failures++
-	p.undoAdditions()
 	for _, w := range p.writes {
 		for _, u := range w.undo {
 			r.recent.applied(u, index)

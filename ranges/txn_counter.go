@@ -331,8 +331,8 @@ func (e *endTxn) forgetAdditions() {
 }
 
 // undoAdditions takes back what an entry has changed in the counters. Later entries build on that,
-// so they must be undone first, and all of them before any request continues. They always fail
-// together: see write_add.go.
+// so they must be undone first, and all of them before any request continues, as Replica.flush
+// does. No other entry fails while its leader remains: see Replica.forgetRejected.
 func (p *proposal) undoAdditions() {
 	for _, w := range slices.Backward(p.writes) {
 		if s, ok := w.step.(interface{ undoAdditions() }); ok {
