@@ -325,6 +325,37 @@ func TestLaterAdditionsWaitForADrainInsteadOfFailing(t *testing.T) {
 	}
 }
 
+func TestLocksThatWaitForADrainDoNotKeepOlderOnesOut(t *testing.T) {
+	t.Parallel()
+	for _, failover := range []bool{false, true} {
+		c := newTally(t)
+		n, older := c.node(), c.adder(1)
+		first := c.lock(1)
+		get := n.start(&kv.Request{Verb: kv.VerbGet, Key: key("x")})
+		c.runUntilIdle()
+		lockLarge := func(a *adder, other string) *call {
+			req := a.lockRequest()
+			req.Ops = append(req.Ops, kv.Op{Key: key(other), Value: make([]byte, largeWriteQuota/2)})
+			return n.run(req)
+		}
+		later, passed := lockLarge(c.adder(10), "y"), lockLarge(older, "z")
+		if later.count != 0 || passed.count != 1 {
+			t.Fatalf("the responses are %+v and %+v", later.resp, passed.resp)
+		}
+		if failover {
+			c.newLeader()
+		} else {
+			c.end(first, first.locked)
+			c.end(older, 0)
+			wantCode(t, get.resp, kv.CodeOK)
+			wantCode(t, later.resp, kv.CodeOK)
+		}
+		if queued := n.table.waiting.Load(); queued != 0 || later.count != 1 {
+			t.Fatalf("%d bytes are queued after %d responses", queued, later.count)
+		}
+	}
+}
+
 func TestAStalledLockStopsGetsButNotAdditions(t *testing.T) {
 	t.Parallel()
 	c := newTally(t)

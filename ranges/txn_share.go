@@ -54,9 +54,41 @@ func (w *write) mayShare(o *op) bool {
 }
 
 // drained is a write that acquires its latches after a drain.
-type drained struct{ *write }
+type drained struct {
+	*write
+	yielded bool // see yieldQuota
+}
 
-func (d drained) Granted() { d.acquire() }
+// yieldQuota returns the admission quota of a transaction's request while it waits for a drain. The
+// drain waits for older transactions, whose own requests may need that quota. The request counts as
+// queued instead, so it keeps its quota if the node's queues are full.
+//
+// Other writes keep theirs, because they must continue at the moment at which the drain ends.
+func (d *drained) yieldQuota() {
+	queued := &d.r.table.waiting
+	if d.locks == nil && d.commit == nil || queued.Load()+int64(d.weight) > maxWaitingBytes {
+		return
+	}
+	queued.Add(int64(d.weight))
+	d.releaseQuota()
+	d.yielded = true
+}
+
+func (d *drained) Granted() {
+	if !d.yielded {
+		d.acquire()
+		return
+	}
+	d.r.table.waiting.Add(-int64(d.weight))
+	d.r.admit(d.write)
+}
+
+func (d *drained) Aborted() {
+	if d.yielded {
+		d.r.table.waiting.Add(-int64(d.weight))
+	}
+	d.write.Aborted()
+}
 
 // meetsSharedLocks reports whether shared locks have delayed or ended a write that has no latches.
 func (w *write) meetsSharedLocks() bool {
@@ -64,8 +96,11 @@ func (w *write) meetsSharedLocks() bool {
 	case !l.Sharing() || w.run != nil:
 		return false
 	case w.locks != nil:
-		key := l.AwaitDrain(&w.hold, drained{w})
-		w.req.Trace.SetBlockedKey(key)
+		d := &drained{write: w}
+		key := l.AwaitDrain(&w.hold, d)
+		if w.req.Trace.SetBlockedKey(key); key != "" {
+			d.yieldQuota()
+		}
 		return key != ""
 	case w.req.Flags&kv.FlagShare != 0 && w.req.Verb.Keys() == kv.KeysOfOps:
 		for i := range w.req.Ops {
@@ -84,9 +119,11 @@ func (w *write) meetsSharedLocks() bool {
 // drains reports whether the write waits for a drain of a key. An old lock would only stop the
 // additions too.
 func (w *write) drains(o *op) bool {
-	if w.r.hasOldLock(kv.Check{Key: o.key}) || !w.r.latches.Drain(o.name, drained{w}) {
+	d := &drained{write: w}
+	if w.r.hasOldLock(kv.Check{Key: o.key}) || !w.r.latches.Drain(o.name, d) {
 		return false
 	}
+	d.yieldQuota()
 	w.req.Trace.SetBlockedKey(o.name)
 	return true
 }
