@@ -28,7 +28,8 @@ import (
 // Every wait therefore leads to an older operation, or to one that waits for no hold.
 //
 // A reader may lie about its age, so the node limits the damage. A write passes all holds once it
-// has waited for the timeout of one, and a hold's age is limited (maxHoldAge).
+// has waited for the timeout of one, and a hold's age is limited (maxHoldAge). The last hold that a
+// writer waits for may have an extension, which is limited too.
 //
 // Safety does not depend on a hold stopping anything. Every write and lock is announced, and an
 // announcement clears latch.Pause.Stable.
