@@ -81,22 +81,24 @@ func TestAConsumerReservesTheStartOfItsScan(t *testing.T) {
 }
 
 // One addition that needs an exclusive lock refuses all others, which must not then take turns.
-func TestAnAdditionReservesExclusivelyOnlyIfItKeepsBeingRefused(t *testing.T) {
+func TestAnAdditionReservesExclusivelyOnlyIfItCannotShare(t *testing.T) {
 	t.Parallel()
 	x, y := kv.UserKey(nil, []byte("x")), kv.UserKey(nil, []byte("y"))
 	var s retryState
-	refuse := func(keys ...[]byte) []byte {
-		s.noteConflict(&core.Commit{
-			Writes: []kv.Op{{Key: x, Add: true}, {Key: y, Add: true}}, Shared: true, Contended: keys,
-		}, 0, 0)
-		return s.modes([]kv.Check{{Key: x}, {Key: y}})
-	}
-	for i := range 4 {
-		if modes := refuse(x, y); !reflect.DeepEqual(modes, []byte{kv.ReserveAdd, kv.ReserveAdd}) {
-			t.Fatalf("after %d refusals the modes are %v", i+1, modes)
+	refuse := func(times int, want []byte, unshared ...[]byte) {
+		t.Helper()
+		for range times {
+			s.noteConflict(&core.Commit{
+				Writes: []kv.Op{{Key: x, Add: true}, {Key: y, Add: true}}, Shared: true,
+				Contended: [][]byte{x, y}, Unshared: unshared,
+			}, 0, 0)
+		}
+		if modes := s.modes([]kv.Check{{Key: x}, {Key: y}}); !reflect.DeepEqual(modes, want) {
+			t.Fatalf("the modes are %v, want %v", modes, want)
 		}
 	}
-	if modes := refuse(y); !reflect.DeepEqual(modes, []byte{kv.ReserveAdd, 0}) {
-		t.Fatalf("after 5 refusals at y the modes are %v", modes)
-	}
+	refuse(20, []byte{kv.ReserveAdd, kv.ReserveAdd})
+	refuse(4, []byte{kv.ReserveAdd, kv.ReserveAdd}, x, y)
+	refuse(1, []byte{kv.ReserveAdd, 0}, y)
+	refuse(1, []byte{0, 0}, x)
 }

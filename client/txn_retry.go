@@ -37,7 +37,7 @@ type retryState struct {
 	waitedFor string   // why a reservation was still pending when the context ended
 
 	age      hlc.Timestamp  // see core.Commit.Age
-	refusals map[string]int // how many attempts in a row each key in blocked has failed
+	unshared map[string]int // how often each key was in core.Commit.Unshared
 
 	readOnly bool       // the last attempt wrote nothing
 	checked  []kv.Check // what its snapshots have been checked for; see findSnapshot
@@ -64,10 +64,9 @@ const (
 	// maxOverruns limits both the consecutive attempts that run longer than their reservation and
 	// the total attempts whose snapshot is garbage collected.
 	maxOverruns = 3
-	// maxSharedRetries is how often an addition queues in shared mode before it concludes that it
-	// needs an exclusive lock. A counter that expires refuses all of its additions at least twice:
-	// while it has the old locks, and while the first of them sets the new expiry. If they then
-	// reserved it exclusively, they would take turns.
+	// maxSharedRetries is how often an addition that needs an exclusive lock queues in shared mode
+	// all the same. When a counter expires, all of its additions need one until the old locks are
+	// gone, but only the first does after that. If all reserved exclusively, they would take turns.
 	maxSharedRetries = 4
 )
 
@@ -201,11 +200,13 @@ func (s *retryState) noteConflict(t *core.Commit, function, ran time.Duration) {
 	t.Contended = slices.DeleteFunc(t.Contended, kv.IsRequestRecord) // see Footprint
 	s.blocked = slices.DeleteFunc(slices.Clone(t.Contended),
 		func(key []byte) bool { return !writesBlindly(t.Writes, t.Reads, key) })
-	refusals := make(map[string]int, len(s.blocked))
-	for _, key := range s.blocked {
-		refusals[string(key)] = s.refusals[string(key)] + 1
+	s.shared = t.Shared
+	for _, key := range t.Unshared { // never reset, because a range names only one key at a time
+		if s.unshared == nil {
+			s.unshared = make(map[string]int)
+		}
+		s.unshared[string(key)]++
 	}
-	s.refusals, s.shared = refusals, t.Shared
 	if len(t.Contended) == 0 {
 		return
 	}
@@ -357,7 +358,7 @@ func (s *retryState) modes(checks []kv.Check) []byte {
 		case len(c.End) == 0 && bytes.Equal(c.Key, head): // exclusive
 		case len(c.End) == 0 && s.shared && writesBlindly(s.writes, s.reads, c.Key) &&
 			s.writes[at].Add:
-			if s.refusals[string(c.Key)] <= maxSharedRetries {
+			if s.unshared[string(c.Key)] <= maxSharedRetries {
 				modes[i] = kv.ReserveAdd
 			}
 		case len(c.End) == 0 && writesBlindly(s.unlocked, s.reads, c.Key):

@@ -237,6 +237,9 @@ func TestAnAdditionThatCouldFailOrChangeTheExpiryDoesNotShare(t *testing.T) {
 			req.Ops[0].Lifetime = test.lifetime
 			resp := c.node().do(req)
 			wantCode(t, resp, test.want)
+			if resp.CannotShare() != (test.want == kv.CodeLocked) {
+				t.Fatalf("the response is %+v", resp)
+			}
 			c.newLeader()
 			if test.want == kv.CodeOK {
 				c.end(second, resp.Timestamp)

@@ -65,7 +65,9 @@ func (w *write) sumAll() bool {
 			continue
 		}
 		if shares && !w.r.latches.Unshare(&w.hold, o.name) {
-			w.end(about(i, locked()))
+			resp := about(i, locked())
+			resp.Count = kv.CannotShare
+			w.end(resp)
 			return false
 		}
 		resp, ready := w.sum(o)

@@ -20,6 +20,13 @@ func (r *Response) MetSharedCounter() bool {
 	return r.Code == CodeCrossRange && r.Count == SharedCounter
 }
 
+// CannotShare is the Count of a CodeLocked response to an addition that needs an exclusive lock on
+// a counter with shared locks.
+const CannotShare = 2
+
+// CannotShare reports whether the response is CannotShare.
+func (r *Response) CannotShare() bool { return r.Code == CodeLocked && r.Count == CannotShare }
+
 // ReserveAdd is like ReserveBlind for a key that the transaction adds to with FlagShare. It blocks
 // neither blind writes nor shared locks.
 const ReserveAdd = 3
