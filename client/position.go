@@ -46,7 +46,9 @@ func (r internalClient) PositionAfter(v Version) Position {
 func (r Reader) Position() Position { return positionOf(r.tx.c.cluster, r.tx.currentSnapshot()) }
 
 // ReportPosition stores the position of the scan's snapshot in *p, before the first row is yielded
-// and also for an empty span. A watch of the same span continues from it without a gap.
+// and also for an empty span. A watch of the same span continues from it without a gap. With
+// [WithLimit], that holds for the keys that the scan has read, and not for those beyond its last
+// row or below a common prefix.
 func ReportPosition(p *Position) ScanOption {
 	return scanOption(func(s *scan) { s.position = p })
 }
