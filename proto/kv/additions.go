@@ -22,7 +22,7 @@ func (r *Response) MetSharedCounter() bool {
 
 // CannotShare is the Count of a CodeLocked response to an addition that needs an exclusive lock on
 // a counter with shared locks.
-const CannotShare = 2
+const CannotShare = 3
 
 // CannotShare reports whether the response is CannotShare.
 func (r *Response) CannotShare() bool { return r.Code == CodeLocked && r.Count == CannotShare }
