@@ -9,6 +9,8 @@ import (
 
 	"github.com/flotilla-kv/flotilla/client"
 	"github.com/flotilla-kv/flotilla/client/clienttest"
+	"github.com/flotilla-kv/flotilla/internal/friend"
+	"github.com/flotilla-kv/flotilla/internal/hlc"
 )
 
 // The tests of clienttest.Server.Advance use the fake clock, which shows that nothing waits.
@@ -114,6 +116,30 @@ func TestTheFirstReadAfterAnAdvanceSeesNoExpiredKey(t *testing.T) {
 			}
 			if found() {
 				t.Errorf("%s finds the key", name)
+			}
+		}
+	})
+}
+
+func TestAClientThatIsCutOffHidesAnAdvanceFromNoOther(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s, ctx, key := startFake(t, 1), t.Context(), []byte("k")
+		must[client.Version](t)(s.open(t).PutWith(ctx, key, nil, client.TTL(10*time.Minute)))
+		time.Sleep(time.Minute)
+		limit := hlc.New(s.Now().Add(time.Minute).UnixMilli(), 0)
+		cutOff := friend.Static[client.Client]().WithMaxStamp(func() hlc.Timestamp { return limit })
+		var others []*client.Client
+		for range 8 {
+			c := s.open(t)
+			must[client.Result](t)(c.Get(ctx, key))
+			must[client.Result](t)(open(t, s.Server, s.dialer(), cutOff).Get(ctx, key))
+			others = append(others, c)
+		}
+		s.Advance(time.Hour)
+		for i, c := range others {
+			if _, err := c.Get(ctx, key, client.Stale(30*time.Second)); !errors.Is(err, client.ErrNotFound) {
+				t.Errorf("client %d read the expired key: %v", i, err)
 			}
 		}
 	})

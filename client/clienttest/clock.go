@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/flotilla-kv/flotilla/internal/hlc"
@@ -30,9 +31,11 @@ func (s *Server) Advance(d time.Duration) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), announceTimeout)
 	defer cancel()
+	var announcing sync.WaitGroup // so that a client that is cut off holds up no other
 	for _, st := range s.skip(d) {
-		st.announceTime(ctx)
+		announcing.Go(func() { st.announceTime(ctx) })
 	}
+	announcing.Wait()
 }
 
 // skip moves the clock, and returns the open streams.
