@@ -2,8 +2,11 @@ package observe
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"net"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -19,16 +22,42 @@ import (
 	"github.com/flotilla-kv/flotilla/ops/browse"
 )
 
+// distantConn delays each byte that it receives by the same time. A sleep in Read would add up over
+// the pieces into which the scheduler happens to divide the responses.
 type distantConn struct {
 	net.Conn
-	delay *atomic.Int64
+	arrived *io.PipeReader
 }
 
-func (c distantConn) Read(p []byte) (int, error) {
-	n, err := c.Conn.Read(p)
-	time.Sleep(time.Duration(c.delay.Load()))
-	return n, err
+func newDistantConn(conn net.Conn, delay *atomic.Int64) distantConn {
+	type packet struct {
+		data []byte
+		due  time.Time
+	}
+	packets := make(chan packet, 1<<12)
+	go func() {
+		defer close(packets)
+		for data := make([]byte, 1<<16); ; {
+			n, err := conn.Read(data)
+			if err != nil {
+				return
+			}
+			packets <- packet{slices.Clone(data[:n]), time.Now().Add(time.Duration(delay.Load()))}
+		}
+	}()
+	r, w := io.Pipe()
+	go func() {
+		defer w.Close()
+		for p := range packets {
+			time.Sleep(time.Until(p.due))
+			_, _ = w.Write(p.data) // fails only after Close
+		}
+	}()
+	return distantConn{conn, r}
 }
+
+func (c distantConn) Read(p []byte) (int, error) { return c.arrived.Read(p) }
+func (c distantConn) Close() error               { return errors.Join(c.arrived.Close(), c.Conn.Close()) }
 
 func TestLockSearchTimesOutOnlyWithoutProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -49,7 +78,10 @@ func TestLockSearchTimesOutOnlyWithoutProgress(t *testing.T) {
 		var delay atomic.Int64
 		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			conn, err := listener.DialContext(ctx)
-			return distantConn{conn, &delay}, err
+			if err != nil {
+				return nil, err
+			}
+			return newDistantConn(conn, &delay), nil
 		})
 		c, err := client.Open(t.Context(), []string{"node:1"}, client.WithDialOptions(dial))
 		must(nil, err)

@@ -202,7 +202,11 @@ func Run(t testing.TB, input, name string, args ...string) Result {
 // ExpectLine checks the exit code, and that standard error is one line that contains all words.
 func (r Result) ExpectLine(t testing.TB, code int, words ...string) {
 	t.Helper()
-	line := strings.TrimSuffix(r.Stderr, "\n")
+	// A node also warns if this machine's disk happens to be nine tenths full.
+	lines := slices.DeleteFunc(slices.Collect(strings.Lines(r.Stderr)), func(line string) bool {
+		return strings.Contains(line, `msg="disk space is running low"`)
+	})
+	line := strings.TrimSuffix(strings.Join(lines, ""), "\n")
 	if r.Code != code || line == "" || strings.Contains(line, "\n") {
 		t.Errorf("exit %d, want %d with one line on stderr:\n%s", r.Code, code, r.Stderr)
 	}
