@@ -107,6 +107,7 @@ func TestEveryFieldThatCouldBringAKeyIsKnown(t *testing.T) {
 		"Request.Key", "Request.End", "Request.Value", "Request.Expected", "Request.Ops",
 		"Op.Key", "Op.Value", "Op.Expected", "Request.Anchor", "Request.Checks", "Check.Key", "Request.Others",
 		"Check.End", "Request.Trace", "Request.Memory", "Request.Stamps",
+		"Request.Delimiter", // only omits rows of the span that Key and End give
 	}
 	for _, typ := range []reflect.Type{
 		reflect.TypeFor[kv.Request](), reflect.TypeFor[kv.Op](), reflect.TypeFor[kv.Check](),

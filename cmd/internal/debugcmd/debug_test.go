@@ -79,11 +79,11 @@ func dataDir(t *testing.T, wrongSum bool) string {
 		v := mvcc.Version{Value: []byte("secret"), Identity: kv.Identity{Client: 1, Sequence: uint64(i)}}
 		add(mvcc.PutLock(b.Pebble(), &mvcc.Lock{Key: []byte(key), At: 6, Anchor: []byte(" a"), Version: v}))
 	}
-	add(put(b.Pebble(), "counter", mvcc.Version{Value: []byte("1")}))
+	add(put(b.Pebble(), "tally", mvcc.Version{Value: []byte("1")}))
 	for i, committed := range []hlc.Timestamp{0, 0, 9, 7} {
 		id := kv.Identity{Client: 1, Sequence: uint64(i)}
 		add(mvcc.PutLock(b.Pebble(), &mvcc.Lock{
-			Key: []byte(" counter"), At: 6, Anchor: []byte(" a"), Shared: true, CommittedAt: committed,
+			Key: []byte(" tally"), At: 6, Anchor: []byte(" a"), Shared: true, CommittedAt: committed,
 			Version: mvcc.Version{Value: fmt.Append(nil, 2<<i), Identity: id},
 		}))
 	}
@@ -238,8 +238,8 @@ func TestAnExportHasLoggedWritesAndCommittedTransactions(t *testing.T) {
 	if len(keys) != bulkKeys+4 || keys[hostile] == "" || keys["logged"] == "" || keys["committed"] == "" {
 		t.Errorf("%d keys; logged: %q, committed: %q", len(keys), keys["logged"], keys["committed"])
 	}
-	if keys["counter"] != fmt.Sprint(1+2+8+16) {
-		t.Errorf("the counter is %s", keys["counter"])
+	if keys["tally"] != fmt.Sprint(1+2+8+16) {
+		t.Errorf("the counter is %s", keys["tally"])
 	}
 	const want = `[[system"", "") ["x", ∞)]`
 	if got := fmt.Sprint(report.Missing); got != want || report.Missing[0].Reason != "not on this node" ||
